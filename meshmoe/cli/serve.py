@@ -268,7 +268,7 @@ async def _announce_each_model(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(announce)
             while node.model_changes == changes:
-                await next_beat(0.25)
+                await next_beat(0.25 if node.worker is None else 1.0)
             nursery.cancel_scope.cancel()
         log.bind(generation=node.generation)
 

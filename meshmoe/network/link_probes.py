@@ -24,8 +24,9 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_rate
+from meshmoe.network.activity import Activity
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
-from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel, next_beat
+from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel
 from meshmoe.transport.codec import CODEC, Decoded
 from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN, LinkRates
 from meshmoe.transport.messages import LinkProbe, LinkProbed
@@ -159,9 +160,10 @@ def answer_probes(messenger: Messenger, rates: LinkRates) -> None:
 class LinkProber:
     """Probes the links to all peers that answer probes. Use it only on the trio thread."""
 
-    def __init__(self, messenger: Messenger, transport: MultipathTransport, peers: Peers) -> None:
+    def __init__(self, messenger: Messenger, transport: MultipathTransport, peers: Peers, activity: Activity) -> None:
         self._transport = transport
         self._peers = peers
+        self._activity = activity
         self._known: dict[NodeId, _Peer] = {}
         self._turn = trio.Lock()
         self._ids = count(1)
@@ -172,7 +174,7 @@ class LinkProber:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                await next_beat(LOOK_S)
+                await self._activity.next_beat(LOOK_S)
                 self._follow_members()
                 for name, peer in self._known.items():
                     if not peer.is_busy and self._needs_work(name, peer):

@@ -45,7 +45,7 @@ ANSWER_S = 2.0
 """How long a member may take to prove that it is alive; enough for several probes in a row."""
 
 _TICKS_KEPT = 100
-"""Number of ticks over which the event loop's lateness is reported: about half a minute."""
+"""Number of ticks over which the event loop's lateness is reported: about half a minute, unless the node is idle."""
 
 
 class MembershipDriver:
@@ -60,13 +60,16 @@ class MembershipDriver:
         endpoints: Endpoints,
         rng: Random,
         *,
+        is_idle: Callable[[], bool],
         on_change: Callable[[MemberChange], None],
         on_conflict: Callable[[NameConflict], None],
     ) -> None:
         self._messenger = messenger
         self.node = node
         self.generation = generation
-        self.machine = Membership(config, node, generation, endpoints, rng, trio.current_time())
+        self.machine = Membership(
+            config, node, generation, endpoints, rng, trio.current_time(), self._is_connected, is_idle
+        )
         self._ticker = Ticker(self.machine.next_deadline)
         self._left = trio.Event()
         self._heard_s: dict[NodeId, float] = {}
@@ -127,6 +130,11 @@ class MembershipDriver:
         if member is not None and member.generation == parcel.generation:
             self._heard_s[parcel.sender] = trio.current_time()
         self.feed(Received(parcel.sender, parcel.generation, decoded.message))
+
+    def _is_connected(self, peer: NodeId) -> bool:
+        """A first connection counts while it is being made, because a busy peer is slow to accept it."""
+        is_banned = self._messenger.offences.is_banned(peer, trio.current_time())
+        return not is_banned and self._messenger.transport.reachable(peer, Lane.CONTROL)
 
     def _tick(self) -> None:
         late_s = self._ticker.late_s[-1]

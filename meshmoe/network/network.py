@@ -27,6 +27,7 @@ from meshmoe.mesh.membership.events import Doubted, MemberChange, MemberDead, Me
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
+from meshmoe.network.activity import Activity
 from meshmoe.network.addresses import LOOPBACK, endpoints_now
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.compatibility import ModelFingerprint
@@ -41,7 +42,7 @@ from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.state.security import Security
 from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
-from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport, next_beat
+from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.image_messages import IMAGE_MESSAGES
@@ -113,6 +114,7 @@ class Network:
 
     Attributes:
         endpoints: Where peers reach this node now.
+        activity: Tells whether the node is idle.
         messenger: Sends and receives typed messages.
         calls: The calls to peers that are in flight.
         membership: Detects which nodes are alive.
@@ -146,6 +148,7 @@ class Network:
         self._advertise = settings.advertise
         self.stop = stop
         self.endpoints = endpoints_now(transport.endpoints, settings.advertise)
+        self.activity = Activity()
         self.messenger = Messenger(transport)
         # Call ids start at random, so that a late reply to the process before a restart does not match a new call.
         self.calls = CallTable(secrets.randbits(31) + 1)
@@ -156,6 +159,7 @@ class Network:
             generation,
             self.endpoints,
             rng,
+            is_idle=lambda: self.activity.is_idle,
             on_change=self._member_changed,
             on_conflict=self._name_conflict,
         )
@@ -167,7 +171,7 @@ class Network:
                 security, self.messenger, self.membership, generation, rng, lambda: self.addresses, stop
             )
             self.admission.host_of_newcomers = self.host_of_newcomers
-        self.gossip = GossipDriver(self.messenger, node, generation, rng)
+        self.gossip = GossipDriver(self.messenger, node, generation, rng, self.activity)
         self.peers = make_peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
         self.peers.roster = read_roster(settings, security)
         self.roster = RosterDriver(self.peers, self.gossip, settings.state_dir)
@@ -177,7 +181,7 @@ class Network:
         answer_probes(self.messenger, self.peers.rates)
         self._prober: LinkProber | None = None
         if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
-            self._prober = LinkProber(self.messenger, transport, self.peers)
+            self._prober = LinkProber(self.messenger, transport, self.peers, self.activity)
         self._reach: ReachDriver | None = None
         if isinstance(transport, TunnelingTransport):
             self._reach = ReachDriver(node, self.messenger, transport, self.gossip)
@@ -240,7 +244,7 @@ class Network:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)
             while True:
-                await next_beat(_ADDRESSES_EVERY_S)
+                await self.activity.next_beat(_ADDRESSES_EVERY_S)
                 self.follow_addresses()
 
     def follow_addresses(self) -> None:
@@ -283,8 +287,10 @@ class Network:
 
     def _connection_lost(self, peer: NodeId, lane: Lane) -> None:
         """Fail the calls that a broken connection may have lost, so that they are retried before their deadline."""
+        self.activity.note()
         if lane is Lane.DATA:
             self.calls.fail_peer(peer, "has lost its connection")
+        if lane is not Lane.BULK:
             self.membership.feed(Doubted(peer))
 
     def _member_changed(self, change: MemberChange) -> None:

@@ -22,6 +22,7 @@ from meshmoe.mesh.membership.events import Received, Tick
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import MemberState
 from meshmoe.mesh.placement.cost.inputs import HOP_S
+from meshmoe.network.activity import Activity
 from meshmoe.network.membership_driver import Ticker
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
@@ -59,13 +60,16 @@ class GossipDriver:
 
     Attributes:
         changes: Signals changes of the view and of this node's resident experts.
+        activity: Gets every such change, except for new measurements.
     """
 
-    def __init__(self, messenger: Messenger, node: NodeId, generation: int, rng: Random) -> None:
-        self.machine = Gossip(DEFAULT, node, generation, rng, trio.current_time())
+    def __init__(self, messenger: Messenger, node: NodeId, generation: int, rng: Random, activity: Activity) -> None:
+        self.activity = activity
+        self.machine = Gossip(DEFAULT, node, generation, rng, trio.current_time(), lambda: activity.is_idle)
         self._messenger = messenger
         self._ticker = Ticker(self.machine.next_deadline)
         self._seen_version = 0
+        self._seen_events = 0
         self._holdings_news = HoldingsNews()
         self.changes = Changes()
         for message_type in GOSSIP_MESSAGES:
@@ -84,6 +88,9 @@ class GossipDriver:
         if self.view.version != self._seen_version:
             self._seen_version = self.view.version
             self.changes.tell()
+        if (events := self.view.version - self.view.routine_changes) != self._seen_events:
+            self._seen_events = events
+            self.activity.note()
 
     def publish(self, *values: Value) -> None:
         """Publish values about this node to the mesh."""

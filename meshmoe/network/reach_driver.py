@@ -9,7 +9,7 @@ from meshmoe.mesh.gossip.machine import Publish
 from meshmoe.mesh.gossip.reach import Reach, members_between
 from meshmoe.mesh.gossip.store import trusted_reaches
 from meshmoe.network.peers import GossipDriver
-from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parcel, next_beat
+from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.tunnel_messages import TunnelRequest
@@ -37,7 +37,7 @@ class ReachDriver:
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            await next_beat(_LOOK_S)
+            await self._gossip.activity.next_beat(_LOOK_S)
             self._publish()
 
     def _publish(self) -> None:

@@ -21,7 +21,6 @@ from meshmoe.network.returning import is_returning
 from meshmoe.state.paths import ROSTER_FILE, stores_of
 from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings
-from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +80,7 @@ class RosterDriver:
         """Work until cancelled."""
         try:
             while True:
-                await next_beat(_OBSERVE_S)
+                await self._gossip.activity.next_beat(_OBSERVE_S)
                 self.observe()
                 self._publish()
                 version, at_s = self._written

@@ -6,12 +6,12 @@ from functools import cache
 from typing import Literal
 
 from meshmoe import __version__
+from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.mesh.gossip.deletions import deletions_to_publish
 from meshmoe.mesh.gossip.messages import (
     DISK_PROBLEM_CHARS_MAX,
-    LINKS_MAX,
     ROUTED_NODES_MAX,
     ApiAccess,
     Hardware,
@@ -31,6 +31,9 @@ type State = Literal["starting", "serving", "leaving"]
 
 _CHANGE_SHARE_MIN = 0.15
 """A link measurement that changes by less than this fraction is noise, and not worth an update to every node."""
+
+_IDLE_CHANGE_SHARE_MIN = 0.6
+"""The same on an idle node, whose round trips vary with the sleep states of the CPUs."""
 
 _OFFER_CHANGE_SHARE_MIN = 0.03
 """The same for free memory."""
@@ -155,26 +158,29 @@ def _hardware(gpu_name: str, gpu_memory_bytes: int, gpu_unified_bytes: int) -> H
 
 
 def _link_news(network: Network) -> list[Links]:
-    """Return the links to the first 256 members by name, or nothing if the published values are still close enough."""
-    links = {}
+    """Return the links to the members, or nothing if the published values are still close enough."""
+    measured = []
     peers = network.peers
-    for peer in sorted(network.membership.present())[:LINKS_MAX]:
+    for peer in sorted(network.membership.present()):
         estimate = network.membership.machine.rtt(peer)
         link_s = peers.link_s(peer)
         if estimate is not None and link_s is not None:
             rate = round(peers.rate_bytes_per_s(peer) or 0)
-            links[peer] = Link(peer, round(1000 * estimate.median_ms), rate, round(1e6 * link_s))
+            measured.append(Link(peer, round(1000 * estimate.median_ms), rate, round(1e6 * link_s)))
+    news = Links.of(measured)
     own = network.gossip.view.nodes.get(peers.node)
     published = own.links if own is not None else {}
-    if links.keys() == published.keys() and all(_alike(link, published[peer]) for peer, link in links.items()):
+    links = {NodeId(link.peer): link for link in news.links}
+    share = _IDLE_CHANGE_SHARE_MIN if network.activity.is_idle else _CHANGE_SHARE_MIN
+    if links.keys() == published.keys() and all(_alike(link, published[peer], share) for peer, link in links.items()):
         return []
-    return [Links(list(links.values()))]
+    return [news]
 
 
-def _alike(now: Link, published: Link) -> bool:
+def _alike(now: Link, published: Link, share: float) -> bool:
     # The 10 ms offset hides the millisecond by which round trips vary on a busy machine.
     figures = ((link.rtt_us + 10_000, link.rate_bytes_per_s, link.least_us) for link in (now, published))
-    return all(abs(a - b) <= _CHANGE_SHARE_MIN * max(a, b) for a, b in zip(*figures, strict=True))
+    return all(abs(a - b) <= share * max(a, b) for a, b in zip(*figures, strict=True))
 
 
 def exchange_deletions(network: Network, deleted: DeletedChats) -> None:

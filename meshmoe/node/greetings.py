@@ -128,7 +128,7 @@ class Greetings:
             and self._node.switcher.ledger.latest is None
             and self._node.worker is not None
             and not others
-            and len(network.gossip.view.holder_map()) < len(self._node.worker.model.experts)
+            and bool(self._node.worker.coverage.lacking())
         )
         if gives_way:
             if self._node.security is not None:

@@ -24,6 +24,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, Lane
 from meshmoe.core.token import Contact
 from meshmoe.mesh.admission.member_list import admission_proof
+from meshmoe.mesh.membership.config import MESH_NODES_MAX
 from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.mesh.switching.records import NO_MODEL, Ledger
@@ -47,7 +48,7 @@ REPEAT_S = 0.5
 _BACK_TIMEOUT_S = 5.0
 """How long a returning member that has its model waits for a former peer to answer, before it continues alone."""
 
-type _Reason = Literal["other_model", "name_taken", "not_admitted"]
+type _Reason = Literal["other_model", "name_taken", "not_admitted", "full"]
 
 
 class RefusedError(JoinError):
@@ -379,6 +380,8 @@ class JoinServer:
                 f"this mesh computes with {welcome.weights} weights, you with {hello.weights}: join with "
                 f"--weights {welcome.weights}"
             )
+        if len({self._membership.node, hello.node, *self._membership.present()}) > MESH_NODES_MAX:
+            return "full", f"a mesh supports at most {MESH_NODES_MAX} nodes: run `meshmoe leave` on another one first"
         rival = await self._rival(hello, guest)
         if rival is not None:
             return "name_taken", rival

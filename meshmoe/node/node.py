@@ -69,7 +69,7 @@ from meshmoe.transport.base import EmulatedTransport, next_beat
 logger = logging.getLogger(__name__)
 
 _ANNOUNCE_INTERVAL_S = 1.0
-"""Maximum interval between announcements of load and holdings. Changed holdings are announced at once."""
+"""Interval between announcements of the load, unless the node is idle. Changed holdings are announced at once."""
 
 SWITCH_S = 0.0005
 """The GIL switch interval. It is short so that the event loop and calls stay responsive while the planner runs."""
@@ -261,7 +261,8 @@ class Node(MeshModel):
             nursery.start_soon(network.run)
             nursery.start_soon(self.unit_server.run)
             nursery.start_soon(self.hand_over.run)
-            nursery.start_soon(self._announce_regularly)
+            nursery.start_soon(self._announce_regularly, network)
+            nursery.start_soon(self._watch_for_work, network)
             nursery.start_soon(self.switcher.follow, network)
             nursery.start_soon(self.shared.follow, network)
             yield network, greeter, self.unit_server
@@ -307,9 +308,17 @@ class Node(MeshModel):
         exchange_deletions(network, self.deleted_chats)
         self.models.announce()
 
-    async def _announce_regularly(self) -> None:
+    async def _announce_regularly(self, network: Network) -> None:
         while True:
             self.announce()
+            await network.activity.next_beat(_ANNOUNCE_INTERVAL_S)
+
+    async def _watch_for_work(self, network: Network) -> None:
+        """Keep the node from being idle while it starts, or while threads other than trio's compute or load."""
+        while True:
+            is_busy = not self.is_resting if self.worker is None else self.worker.is_busy
+            if is_busy or self.switcher.is_switching:
+                network.activity.note()
             await next_beat(_ANNOUNCE_INTERVAL_S)
 
     def _hears(self, peer: NodeId) -> bool:

@@ -10,7 +10,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import Engine
-from meshmoe.node.serving.requests import Coverage
+from meshmoe.node.coverage import Coverage
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
 from meshmoe.sharing.drivers.placement import PlacementDriver
 from meshmoe.sharing.remote.client import Client

@@ -196,7 +196,7 @@ def _peer(network: Network, member: Member) -> PeerStatus:
         capacity_bytes=info.capacity_bytes if info else 0,
         held_bytes=load.expert_bytes_held if load else 0,
         model_bytes=load.model_bytes if load else 0,
-        experts_held=sum(byte.bit_count() for bitmap in view.holdings.values() for byte in bitmap) if view else 0,
+        experts_held=view.held_count if view else 0,
         rtt_ms=round(rtt.median_ms, 3) if rtt else None,
         rtt_min_ms=round(rtt.min_ms, 3) if rtt else None,
         rate_bytes_per_s=network.peers.rate_bytes_per_s(name),

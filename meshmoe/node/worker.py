@@ -31,6 +31,7 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.calls import Home
 from meshmoe.network.transfers.peer_times import SpotChecks
+from meshmoe.node.coverage import Coverage
 from meshmoe.node.engine_plan import plan_engine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.speed_watch import DiskWatch
@@ -41,7 +42,7 @@ from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
 from meshmoe.node.serving.booking import kv_ram
 from meshmoe.node.serving.image_sharing import ImageSharing
-from meshmoe.node.serving.requests import Coverage, Serving
+from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.sharing.drivers.context import ContextDriver
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
@@ -68,6 +69,9 @@ _DECODING_S = 0.5
 
 _RESUMED_BYTES_MIN = 256 << 20
 """Small experts of less than this in all are fetched again in moments, so their plan is not stored."""
+
+_BUSY_S = 2.0
+"""Longer than the interval at which the node asks, so that it misses no short call."""
 
 _SHARING_BYTES = 32 << 20
 """What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
@@ -209,6 +213,11 @@ class Worker:
         arriving = unit.expert_id if unit.kind == "expert" and unit.expert_id not in self.pool else None
         decodes = self.engine.is_decoding(within_s=_DECODING_S)
         return self.placement.observer.should_delay(arriving, decodes=decodes, has_needs=self.custody.has_needs)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it has computed within the last seconds, or is loading weights."""
+        return self.engine.is_computing(within_s=_BUSY_S) or self.engine.serves_sequences or self.custody.intake.is_busy
 
     def problem(self) -> MeshmoeError | None:
         """See `Readiness.problem` and `MemoryDriver.context_problem`."""
@@ -368,7 +377,9 @@ async def open_worker(
             settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing, before
         )
         file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
-        context = ContextDriver(engine.backend, sizing.expected_tokens, placement, settings.state_dir, file_key)
+        context = ContextDriver(
+            engine.backend, sizing.expected_tokens, placement, network.activity, settings.state_dir, file_key
+        )
         await context.restore()
         vision = await trio.to_thread.run_sync(plan.vision, partial(fetch_encoder, network))
         spares = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import reduce
 from math import gcd
-from operator import or_
+from operator import is_, or_
 from typing import Literal, NamedTuple
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
@@ -66,6 +66,14 @@ class SwitchOff(NamedTuple):
     note: str = ""
 
 
+class _NodeSets(NamedTuple):
+    """The experts in a node's memory, those in its memory or on its disk, and the entries that say so."""
+
+    entries: tuple[object, ...]
+    held: int
+    anywhere: int
+
+
 class Availability:
     """Finds out where one model's experts are. Internally, a set of experts is an integer with a bit for each."""
 
@@ -80,6 +88,7 @@ class Availability:
         self._total_bytes = sum(expert_bytes.values())
         self._layer_bytes = {expert.layer: size for expert, size in expert_bytes.items()}
         self._stride_bytes = max(expert.index for expert in expert_bytes) // 8 + 1
+        self._sets: dict[NodeId, _NodeSets] = {}
         self._all = -1
         self._all = self._bits(layer_bitmaps(expert_bytes))
         self._own_disk: tuple[frozenset[ExpertId], int] = frozenset(), 0
@@ -220,7 +229,7 @@ class Availability:
         serving = list(filter(_is_available, views.values()))
         if self._obstacle(serving):
             return {}
-        held = {view.node: self._bits(held_bitmaps(view)) for view in serving}
+        held = {view.node: self._sets_of(view).held for view in serving}
         found = {}
         for node in views:
             rest = [view for view in serving if view.node != node]
@@ -283,7 +292,7 @@ class Availability:
         return int.from_bytes(joined, "little") & self._all
 
     def _lacking(self, views: Views) -> int:
-        return self._all & ~_union(self._bits(held_bitmaps(view)) for view in views.values())
+        return self._all & ~_union(self._sets_of(view).held for view in views.values())
 
     def _nowhere(self, views: Views, on_disk: frozenset[ExpertId]) -> int:
         """Return the experts that no running node has in memory or on disk."""
@@ -302,7 +311,17 @@ class Availability:
         if view.info is None or (view.info.state == "starting" and view.stored is None):
             record = self._roster.records.get(view.node)
             return 0 if record is None else self._had(record)
-        return self._bits(held_bitmaps(view)) | self._bits(stored_bitmaps(view))
+        return self._sets_of(view).anywhere
+
+    def _sets_of(self, view: NodeView) -> _NodeSets:
+        """Return a running node's sets, which are converted only when its entries have changed."""
+        entries = view.holdings, view.stored, view.sleep
+        known = self._sets.get(view.node)
+        if known is None or not all(map(is_, known.entries, entries)):
+            held = self._bits(held_bitmaps(view))
+            known = _NodeSets(entries, held, held | self._bits(stored_bitmaps(view)))
+            self._sets[view.node] = known
+        return known
 
     def _had(self, record: MemberRecord) -> int:
         if record.model_digest != self._digest:

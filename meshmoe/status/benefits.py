@@ -6,6 +6,7 @@ The status and the page show the same sentences. The speeds in them are predicti
 from __future__ import annotations
 
 from collections import Counter
+from itertools import groupby
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
@@ -24,11 +25,11 @@ def add_benefits(status: NodeStatus) -> None:
     only_layers = [set[int]() for _ in status.peers]
     second_copies = Counter[int]()
     for layer, experts in enumerate(coverage.holders_by_layer):
-        for holders in experts:
+        for holders, alike in groupby(experts):
             if len(holders) == 1:
                 only_layers[holders[0]].add(layer)
             elif len(holders) == 2:
-                second_copies.update(holders)
+                second_copies.update(dict.fromkeys(holders, len(list(alike))))
     for at, peer in enumerate(status.peers):
         if peer.state == "alive":
             peer.adds = _benefit(status, peer, only_layers[at], second_copies[at] / coverage.total)

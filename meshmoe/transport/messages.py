@@ -146,7 +146,7 @@ class Refusal(Message, frozen=True, tag="refusal"):
 
     node: NodeName
     generation: Generation
-    reason: Literal["other_model", "name_taken", "not_admitted", "expelled", "other_version"]
+    reason: Literal["other_model", "name_taken", "not_admitted", "expelled", "other_version", "full"]
     text: ShortText
     ledger: Ledger | None = None
     """As in `Hello`, and sent only to a member. It tells one that was away which model the mesh has switched to."""

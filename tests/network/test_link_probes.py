@@ -9,15 +9,19 @@ import trio.testing
 
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.network import link_probes
+from meshmoe.network.activity import Activity
 from meshmoe.network.link_probes import LinkProber, answer_probes
 from meshmoe.network.peers import Changes, Peers
-from meshmoe.transport.base import Parcel, UnreachableError
+from meshmoe.transport.base import Parcel, UnreachableError, next_beat
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.link_rates import SAMPLES_KEPT, LinkRates
 from meshmoe.transport.messages import LinkProbed
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import A, B, contents, trio_test, until
+
+IN_USE = SimpleNamespace(next_beat=next_beat)
+"""The activity of a node that is never idle. Only requests make a node doubt a link."""
 
 WIFI = (4e-3, 6e6)
 CABLE = (0.3e-3, 117e6)
@@ -70,7 +74,7 @@ class Paths:
 def run(case, paths, peers):
     async def main():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(LinkProber(paths, paths, peers).run)
+            nursery.start_soon(LinkProber(paths, paths, peers, IN_USE).run)
             await case()
             nursery.cancel_scope.cancel()
 
@@ -157,7 +161,7 @@ async def test_a_probe_on_real_sockets_gives_a_bandwidth(monkeypatch):
         asking = Messenger(a)
         answering = Messenger(b)
         answer_probes(answering, LinkRates())
-        for part in (asking, answering, LinkProber(asking, a, peers)):
+        for part in (asking, answering, LinkProber(asking, a, peers, Activity())):
             nursery.start_soon(part.run)
         await until(lambda: peers.rate_bytes_per_s(B) is not None)
         assert not asking.faults and not answering.faults

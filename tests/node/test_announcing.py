@@ -17,7 +17,9 @@ def news(told, *, median_ms, least_ms, rate):
     machine = SimpleNamespace(rtt=lambda _: SimpleNamespace(median_ms=median_ms))
     view = SimpleNamespace(nodes={ME: SimpleNamespace(links={PEER: told})})
     membership = SimpleNamespace(present=lambda: [PEER], machine=machine)
-    return _link_news(SimpleNamespace(peers=peers, membership=membership, gossip=SimpleNamespace(view=view)))
+    network = SimpleNamespace(peers=peers, membership=membership, gossip=SimpleNamespace(view=view))
+    network.activity = SimpleNamespace(is_idle=False)
+    return _link_news(network)
 
 
 @pytest.mark.parametrize(

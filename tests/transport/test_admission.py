@@ -108,7 +108,9 @@ async def test_nobody_takes_the_place_of_a_connection_whose_name_it_knows():
     """
     ring = keyring(B, A, B, C)
     async with (
-        open_zmq_transport(A, 1, keyring=keyring(A, A, B), knobs=ZmqKnobs(data_timeout_ms=1500)) as a,
+        open_zmq_transport(
+            A, 1, keyring=keyring(A, A, B), knobs=ZmqKnobs(data_interval_mult=1, data_timeout_ms=1500)
+        ) as a,
         open_zmq_transport(B, 1, keyring=ring) as b,
     ):
         a.connect(B, b.endpoints)

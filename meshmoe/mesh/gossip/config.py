@@ -31,6 +31,9 @@ class GossipConfig:
             and carry all changes since the last. Every push wakes every peer, and a loading node changes constantly.
         sync_interval_s: Each node compares digests with one random peer per interval, which repairs every loss. A
             digest takes about ``18 n`` bytes.
+        idle_sync_interval_s: The same for a node on which nothing has happened lately.
+        links_s_per_node: Beyond ``direct_max`` peers, a node publishes its links at most once in ``n`` times this. The
+            entry has ``n`` links and every node relays it, so the traffic would otherwise grow with ``n`` squared.
         budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: A node may send
             ``min(max, base + node * n)``, which is 15 kB/s with 10 nodes and 105 kB/s with 100. When changes need more,
             pushes wait and merge (a key's newer value replaces the waiting one), so entries get staler but no queue
@@ -53,6 +56,8 @@ class GossipConfig:
     fanout: int = 4
     urgent_mult: float = 2.0
     sync_interval_s: float = 1.0
+    idle_sync_interval_s: float = 5.0
+    links_s_per_node: float = 0.5
     budget_base_bytes_per_s: float = 5_000.0
     budget_node_bytes_per_s: float = 1_000.0
     budget_max_bytes_per_s: float = 250_000.0

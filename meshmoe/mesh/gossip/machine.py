@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from random import Random
 
 import msgspec
@@ -39,6 +39,7 @@ from meshmoe.mesh.gossip.messages import (
     GossipDigest,
     GossipPush,
     Holdings,
+    Links,
     NodeDelta,
     NodeDigest,
     NodeInfo,
@@ -111,13 +112,23 @@ class _Backlog:
 class Gossip:
     """One node's gossip state machine. The module's docstring shows how to drive it."""
 
-    def __init__(self, config: GossipConfig, node: NodeId, generation: int, rng: Random, now: float) -> None:
+    def __init__(
+        self,
+        config: GossipConfig,
+        node: NodeId,
+        generation: int,
+        rng: Random,
+        now: float,
+        is_idle: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Start without peers or entries. ``now`` is in monotonic seconds.
 
-        ``config`` must be the same on all nodes, and ``generation`` the same as membership's.
+        ``config`` must be the same on all nodes, and ``generation`` the same as membership's. ``is_idle`` returns
+        whether nothing has happened lately, so that there is little to repair.
         """
         self._config = config
         self._rng = rng
+        self._is_idle = is_idle
         self._now = now
         self._out: list[Send] = []
         self._store = Store(config, node, generation)
@@ -125,6 +136,7 @@ class Gossip:
         self._push_at_s = now + rng.uniform(0, config.interval_s)
         self._sync_at_s = now + rng.uniform(0, config.sync_interval_s)
         self._agree_at_s = now
+        self._links_at_s = now
         rate = config.budget_bytes_per_s(1)
         self._budget = TokenBucket(rate, rate * config.burst_s, now)
         self._haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
@@ -157,6 +169,7 @@ class Gossip:
         """
         self._out = []
         self._now = now
+        holders_version = self.view.holders_version
         match event:
             case Received(sender, _, message):
                 self._received(sender, message)
@@ -169,6 +182,8 @@ class Gossip:
                 self._publish(values, urgent=True)
             case Tick():
                 pass
+        if self.view.holders_version != holders_version:  # An idle node's next comparison may be seconds away.
+            self._sync_at_s = min(self._sync_at_s, now + 1.25 * self._config.sync_interval_s)
         if now >= self._urgent_at_s:
             self._haste.overdraw(1, now)
             self._push_at_once()
@@ -178,7 +193,8 @@ class Gossip:
             self._agree()
             self._push()
         if now >= self._sync_at_s:
-            self._sync_at_s = now + self._config.sync_interval_s * self._rng.uniform(0.75, 1.25)
+            interval_s = self._config.idle_sync_interval_s if self._is_idle() else self._config.sync_interval_s
+            self._sync_at_s = now + interval_s * self._rng.uniform(0.75, 1.25)
             self._sync()
         return self._out
 
@@ -211,6 +227,8 @@ class Gossip:
             known = self._own.entries.get(key)
             if known is not None and known.value == data:
                 continue
+            if isinstance(value, Links) and not self._take_links_turn():
+                continue
             if isinstance(value, NodeInfo):
                 has_moved |= self._write_info(value, data)
             else:
@@ -222,6 +240,15 @@ class Gossip:
             self._push_at_once()
         elif has_moved and urgent is None:
             self._urgent_at_s = min(self._urgent_at_s, self._haste.ready_at_s(self._now))
+
+    def _take_links_turn(self) -> bool:
+        """Return whether new links may be published now. Otherwise their owner offers them again later."""
+        if self._now < self._links_at_s:
+            return False
+        peers = self._store.peers
+        if not self._tells_directly(peers):
+            self._links_at_s = self._now + self._config.links_s_per_node * len(peers)
+        return True
 
     def _write_info(self, info: NodeInfo, data: bytes) -> bool:
         """Set this node's `NodeInfo`, and return whether its state or its model has changed."""

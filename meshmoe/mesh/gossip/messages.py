@@ -245,6 +245,18 @@ class Links(msgspec.Struct, frozen=True, array_like=True):
 
     links: Annotated[list[Link], Meta(max_length=LINKS_MAX)]
 
+    @classmethod
+    def of(cls, links: Iterable[Link]) -> Links:
+        """Build the entry from the first links, as many as fit."""
+        kept: list[Link] = []
+        left_bytes = VALUE_BYTES_MAX - 4  # for the headers of two arrays
+        for link in links:
+            left_bytes -= len(_ENCODER.encode(link))
+            if left_bytes < 0 or len(kept) == LINKS_MAX:
+                break
+            kept.append(link)
+        return cls(kept)
+
 
 KV_EPOCH_MAX = 1 << 62
 

@@ -18,11 +18,14 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_right, insort
 from collections.abc import Iterator, Mapping, Sequence
+from functools import reduce
+from operator import or_
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import msgspec
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.config import GossipConfig
 from meshmoe.mesh.gossip.deletions import Deletions
@@ -467,6 +470,11 @@ class NodeView(msgspec.Struct, frozen=True):
     session: int = 0
 
     @property
+    def held_count(self) -> int:
+        """The number of its resident experts."""
+        return int.from_bytes(b"".join(self.holdings.values())).bit_count()
+
+    @property
     def takes_requests(self) -> bool:
         """Whether it answers for its own models."""
         if self.info is None:
@@ -493,7 +501,7 @@ class View:
     """This node's view of all nodes: the read side of gossip.
 
     It shows this node and those that membership reports present (alive or suspect), each with the entries of its
-    current run. It is updated entry by entry, so the most frequent query, `holders`, is one dictionary lookup. Each
+    current run. It is updated entry by entry, at a cost that does not depend on how many experts an entry names. Each
     `NodeView` is immutable, so a copy of `View.nodes` is a snapshot.
 
     It belongs to the thread that drives the gossip machine. Other threads may call `holders`, and get a result that was
@@ -502,11 +510,15 @@ class View:
 
     def __init__(self) -> None:
         self._nodes: dict[NodeId, NodeView] = {}
-        self._holders: dict[ExpertId, tuple[NodeId, ...]] = {}
+        self._holders: dict[int, tuple[tuple[NodeId, int], ...]] = {}
+        """By layer, the nodes that hold any of its experts, by name, each with a bit for every expert that it holds."""
+        self._held = -1, NO_EXPERTS
         self._digest: tuple[int, bytes] = (-1, b"")
         self._experts_by_layer: Sequence[int] | None = None
         self.version = 0
         """Grows with every change."""
+        self.routine_changes = 0
+        """How many of those changes were only new measurements, which arrive even in an idle mesh."""
         self.holders_version = 0
         """Grows with every change of who holds what, or of who is present."""
 
@@ -517,11 +529,14 @@ class View:
 
     def holders(self, expert: ExpertId) -> tuple[NodeId, ...]:
         """Nodes where an expert is resident, by name."""
-        return self._holders.get(expert, ())
+        return tuple(node for node, bits in self._holders.get(expert.layer, ()) if bits >> expert.index & 1)
 
-    def holder_map(self) -> dict[ExpertId, tuple[NodeId, ...]]:
-        """All experts that somebody holds, with their holders: a copy."""
-        return dict(self._holders)
+    def held(self) -> ExpertSet:
+        """Return the experts that are resident at any node."""
+        if self._held[0] != self.holders_version:
+            layers = {layer: reduce(or_, (bits for _, bits in nodes), 0) for layer, nodes in self._holders.items()}
+            self._held = self.holders_version, ExpertSet.of_layers(layers)
+        return self._held[1]
 
     def claims(self, expert: ExpertId) -> list[tuple[int, NodeId]]:
         """Epoch and node of the claims on an expert by present nodes, the one that prevails first."""
@@ -577,8 +592,8 @@ class View:
         shown = self._nodes.get(node)
         if shown is None:
             return
-        for layer in list(shown.holdings):
-            self._index_holdings(node, layer, shown.holdings[layer], b"")
+        for layer in shown.holdings:
+            self._index_holdings(node, layer, b"")
         del self._nodes[node]
         self.version += 1
         self.holders_version += 1
@@ -586,8 +601,8 @@ class View:
     def clear(self, node: NodeId, session: int) -> None:
         """Remove all entries of a visible node."""
         shown = self._nodes[node]
-        for layer, resident in shown.holdings.items():
-            self._index_holdings(node, layer, resident, b"")
+        for layer in shown.holdings:
+            self._index_holdings(node, layer, b"")
         self._nodes[node] = NodeView(node, shown.generation, shown.suspect, session=session)
         self.version += 1
         self.holders_version += 1
@@ -619,7 +634,7 @@ class View:
                 changed = msgspec.structs.replace(shown, models=value.models)
             case Holdings() | None if name == "holdings":
                 resident = value and value.resident
-                self._index_holdings(node, layer, shown.holdings.get(layer, b""), resident or b"")
+                self._index_holdings(node, layer, resident or b"")
                 changed = msgspec.structs.replace(shown, holdings=_with(shown.holdings, layer, resident))
                 self.holders_version += 1
             case Claims() | None if name == "claims":
@@ -631,18 +646,13 @@ class View:
                 changed = msgspec.structs.replace(shown, **_UNTOLD.get(name, {}))
         self._nodes[node] = changed
         self.version += 1
+        self.routine_changes += isinstance(value, Load | Links | Demand | Usage | Agreement)
 
-    def _index_holdings(self, node: NodeId, layer: int, before: bytes, after: bytes) -> None:
-        bits_after = int.from_bytes(after, "little")
-        for index in flipped_bits(before, after):
-            expert = ExpertId(layer, index)
-            holders = [holder for holder in self._holders.get(expert, ()) if holder != node]
-            if bits_after >> index & 1:
-                holders.append(node)
-            if holders:
-                self._holders[expert] = tuple(sorted(holders))
-            else:
-                del self._holders[expert]
+    def _index_holdings(self, node: NodeId, layer: int, resident: bytes) -> None:
+        holders = [holder for holder in self._holders.get(layer, ()) if holder[0] != node]
+        if bits := int.from_bytes(resident, "little"):
+            insort(holders, (node, bits))
+        self._holders[layer] = tuple(holders)
 
 
 _UNTOLD: dict[str, dict[str, Any]] = {

@@ -18,6 +18,8 @@ So do these rules for probes and suspicions:
 
 - A probe is repeated within its window, where memberlist falls back to a TCP ping. At 50% loss, one attempt fails 75%
   of the time, and eight attempts fail 10% of the time.
+- A member whose connection still answers the transport's pings is busy, and is suspected only after 15 s. A crash
+  breaks the connection at once, and a freeze or a pulled cable within 2 s.
 - A node that receives a suspicion probes the suspect itself, in every window, and never declares dead a member that it
   has reached in the meantime. This produces confirmations immediately, so real failures are detected in the minimum
   time. Each such probe carries the suspicion, so one round trip clears a false one. The cost is that every node probes

@@ -11,6 +11,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+MESH_NODES_MAX = 256
+"""The supported size of a mesh. A further node is refused when it joins."""
+
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfig:
@@ -21,6 +24,8 @@ class MembershipConfig:
             shuffled round robin. A failed member is probed by somebody after ``probe_interval_s / (1 - 1/e)`` on
             average (SWIM, section 3.1), by a given node within ``2 n`` intervals. Lower finds failures sooner and
             costs a probe and an ack (105 bytes together) an interval.
+        idle_probe_mult: On a node on which nothing has happened lately, the interval is this many times as long. A
+            crash, a freeze or a pulled cable is found just as soon, because the transport reports its connection.
         probe_window_s: A probe has failed when nobody answered within ``probe_window_s * (1 + health score)``. It is
             the unit of all suspicion times too. Longer than the interval, probes overlap.
         probe_timeout_s: Silence after which relays are asked to probe too. Set it above the 99th percentile of the
@@ -31,6 +36,9 @@ class MembershipConfig:
             retransmissions do the same job. With a loss rate ``p`` each way all attempts fail with probability
             ``(1 - (1-p)**2) ** attempts``: at 50 % loss 10 % with 8 attempts where one attempt fails in 75 %. A lower
             value costs nothing while peers answer, since answers end the retries.
+        busy_s_max: How long a member may leave probes unanswered while its connection stands. The transport's pings are
+            answered by a thread that no work delays, so such a member is only busy. A higher value tolerates a longer
+            overload, and notices later that a node's event loop hangs.
         indirect_probes: How many relays are asked. More find a way around a broken link more often, at one message to
             each and one probe from each.
         nack_share: A relay without an answer sends a nack after this share of the prober's remaining time. It must be
@@ -79,9 +87,11 @@ class MembershipConfig:
     """
 
     probe_interval_s: float = 0.5
+    idle_probe_mult: float = 5.0
     probe_window_s: float = 1.0
     probe_timeout_s: float = 0.3
     probe_retry_s: float = 0.125
+    busy_s_max: float = 15.0
     indirect_probes: int = 3
     nack_share: float = 0.8
     suspicion_mult: float = 3.0

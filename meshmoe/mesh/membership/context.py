@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from random import Random
@@ -228,6 +229,7 @@ class Local:
     endpoints: Endpoints
     rng: Random
     awareness: Awareness
+    is_connected: Callable[[NodeId], bool]
     timers: Timers[Timer] = field(default_factory=Timers)
     queue: BroadcastQueue = field(default_factory=BroadcastQueue)
     out: list[MembershipEffect] = field(default_factory=list)

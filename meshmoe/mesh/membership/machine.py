@@ -14,7 +14,7 @@ Sources: SWIM (Das, Gupta, Motivala 2002), Lifeguard (arXiv 1707.00788), memberl
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 from types import MappingProxyType
 
@@ -65,12 +65,17 @@ class Membership:
         endpoints: Endpoints,
         rng: Random,
         now: float,
+        is_connected: Callable[[NodeId], bool] = lambda _: False,
+        is_idle: Callable[[], bool] = lambda: False,
     ) -> None:
         """Start alone, listening where others reach this node at ``endpoints``. ``now`` is in monotonic seconds.
 
         ``config`` must be the same on all nodes, and ``generation`` higher than that of every earlier process run.
+        ``is_connected`` returns whether the transport, by its own pings, takes a member's process to be running.
+        ``is_idle`` returns whether nothing has happened lately.
         """
-        self._local = Local(config, node, generation, endpoints, rng, Awareness(config, now))
+        self._local = Local(config, node, generation, endpoints, rng, Awareness(config, now), is_connected)
+        self._is_idle = is_idle
         self._table = MemberTable(self._local)
         self._prober = Prober(self._local, self._table)
         self._farewells_left = config.leave_repeats
@@ -251,7 +256,8 @@ class Membership:
         subject = timer.subject
         match timer.kind:
             case TimerKind.ROUND:
-                self._set(TimerKind.ROUND, now + self._prober.interval_s(now))
+                stretch = config.idle_probe_mult if self._is_idle() else 1
+                self._set(TimerKind.ROUND, now + stretch * self._prober.interval_s(now))
                 self._prober.next(now)
             case TimerKind.RETRY:
                 self._prober.retry(int(subject), now)

@@ -6,8 +6,9 @@ One probe of a member, SWIM section 4.1 with Lifeguard's nacks::
     |- Probe --|- Probe --|- Probe, ProbeRequest to 3 --- ... -| silent: accuse
                              relay: Probe ... 80 % of the rest: ProbeNack
 
-Any ack ends it, the target's own or a relay's. There is at most one probe of a member at a time. `Prober` reads in this
-order: a probe from its beginning to its end, what its target does, what a relay does.
+Any ack ends it, the target's own or a relay's. While the target's connection stands, it is busy rather than silent, and
+the probe stays open. There is at most one probe of a member at a time. `Prober` reads in this order: a probe from its
+beginning to its end, what its target does, what a relay does.
 """
 
 from __future__ import annotations
@@ -149,11 +150,24 @@ class Prober:
             probe.nacks.add(sender)
 
     def end(self, probe_id: int, now: float) -> None:
-        """Nobody answered."""
-        probe = self._drop(probe_id)
+        """Nobody answered. Accuse the target, unless it seems to be only busy."""
+        probe = self._probes[probe_id]
+        if self._is_busy(probe, now):
+            self._local.timers.set(Timer(TimerKind.END, probe_id), now + self._local.config.probe_timeout_s)
+            self._send_attempt(probe_id, probe, now)
+            return
+        self._drop(probe_id)
         self._remember(probe_id, probe.target)
         self._local.awareness.failed(len(probe.relays), len(probe.nacks))
         self._table.accuse(probe.target, probe.generation, now)
+
+    def _is_busy(self, probe: _OwnProbe, now: float) -> bool:
+        member = self._table.members.get(probe.target)
+        if member is None or member.generation != probe.generation or not member.state.present:
+            return False
+        since_s = probe.started_s if member.state is MemberState.ALIVE else min(probe.started_s, member.since_s)
+        is_hung = now - since_s >= self._local.config.busy_s_max or len(probe.sent_s) >= _ATTEMPTS_MAX
+        return not is_hung and self._local.is_connected(probe.target)
 
     def _drop(self, probe_id: int) -> _OwnProbe:
         probe = self._probes.pop(probe_id)

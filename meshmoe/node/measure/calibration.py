@@ -25,17 +25,22 @@ import torch
 import trio
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.ids import ExpertId
+from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.mesh.gossip.roster import held_bitmaps
 from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER
 from meshmoe.network.peers import Peers
 from meshmoe.sharing.remote.client import Client
 
 logger = logging.getLogger(__name__)
+
+_FILLING_LOOK_S = 0.1
+"""Limits how often the resident experts are counted while they arrive."""
 
 TRIES = 7
 MOMENTS = 3
@@ -111,6 +116,7 @@ async def measurements(
     with trio.move_on_after(_FILLING_S):
         while engine.pool.used_bytes < _FILLED_BYTES and not whole_run(engine):
             await peers.wait_changed()
+            await trio.sleep(_FILLING_LOOK_S)
     best = None
     gpu = engine.backend.gpu is not None
     was_loading = True
@@ -163,7 +169,10 @@ async def _wait_until_idle(engine: Engine, is_moving: Callable[[], bool], reques
 
 async def _time_calls(engine: Engine, peers: Peers, client: Client) -> None:
     """Call one expert on each nearby peer several times, so that call times are known before the first request."""
-    held = {peer: expert for expert, names in peers.view.holder_map().items() for peer in names if peer != peers.node}
+    held: dict[NodeId, ExpertId] = {}
+    for peer, view in peers.view.nodes.items():
+        if peer != peers.node and (experts := ExpertSet.of_bitmaps(held_bitmaps(view))):
+            held[peer] = experts.lowest()
     hidden = torch.zeros(1, engine.model.shape.expert_input_size, dtype=engine.model.dtype)
     for peer in peers.nearest_first(held)[:_PEERS_MAX] * TRIES:
         with trio.move_on_after(CALL_S_MAX), suppress(MeshmoeError):
@@ -172,9 +181,9 @@ async def _time_calls(engine: Engine, peers: Peers, client: Client) -> None:
 
 async def measure_experts(engine: Engine) -> ExpertTimes:
     """Measure the times, in about a second. At least one expert must be resident."""
-    resident = engine.pool.experts()
+    resident = engine.pool.weights()
     ((layer, _),) = Counter(expert.layer for expert in resident).most_common(1)
-    index = next(expert.index for expert in resident if expert.layer == layer)
+    index = min(expert.index for expert in resident if expert.layer == layer)
     hidden = torch.zeros(1, engine.model.shape.expert_input_size, dtype=engine.model.dtype)
     best = ExpertTimes(math.inf, math.inf)
     run = whole_run(engine)[:_LAYERS_MAX]

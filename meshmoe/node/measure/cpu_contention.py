@@ -46,7 +46,7 @@ class CpuContention:
         self.taken_percent = 0
 
     def note(self, now: CpuTimes) -> None:
-        """Add a sample. Call it once per second."""
+        """Add a sample. Call it once per second; the window is longer if that is less often."""
         if self._samples and self._samples[-1].cores != now.cores:
             self._samples.clear()
         self._samples.append(now)

@@ -17,6 +17,7 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.draft_loading import drafter_kv_caches
 from meshmoe.engine.generation import GenerationRequest
+from meshmoe.transport.base import next_beat
 
 _WORKING_BYTES = 64 << 20
 """Activations, a compute thread, and short responses."""
@@ -116,7 +117,7 @@ class Booking:
         """Report what the vision encoder frees when it is idle, and what responses have grown to, until cancelled."""
         try:
             while True:
-                await trio.sleep(_FOLLOW_S)
+                await next_beat(_FOLLOW_S)
                 self._report()
         finally:
             self._account = None  # An interrupted request may outlast the model's entry.

@@ -1,4 +1,4 @@
-"""Serves this node's own requests: checks that the model is complete, runs them on the engine, and keeps statistics."""
+"""Serves this node's own requests: runs them on the engine, and keeps statistics."""
 
 from __future__ import annotations
 
@@ -9,17 +9,14 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from itertools import chain
 from statistics import fmean
 from time import perf_counter
 
 import msgspec
 import trio
-from msgspec.structs import replace
 
 from meshmoe.core.chat_tags import prefix_for_salt
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.draft_loading import draft_warning, drafter_weight_bytes
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import (
@@ -30,14 +27,11 @@ from meshmoe.engine.generation import (
     PromptImage,
     TokenEvent,
 )
-from meshmoe.mesh.gossip.messages import unpack_bitmap
 from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
-from meshmoe.network.peers import Peers
 from meshmoe.node.serving.booking import Booking
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.remote.client import Client
-from meshmoe.status.availability import Availability, OwnState
-from meshmoe.status.schema import CoverageStatus, DraftSourceStatus, LatencyStatus, ServingStatus
+from meshmoe.status.schema import DraftSourceStatus, LatencyStatus, ServingStatus
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 """Histogram bounds. A decode step of a small model takes 0.4 ms, and a prefill over a slow link can take a minute."""
@@ -337,88 +331,3 @@ class Serving:
 def _rounded(tokens: float) -> int:
     """Round a length to a power of the square root of two."""
     return round(math.sqrt(2) ** round(2 * math.log2(max(1.0, tokens))))
-
-
-class Coverage:
-    """Tracks whether every expert has a holder, and recomputes that only when holders or members have changed.
-
-    Every request checks twice and every watcher once per second, while recomputing blocks the event loop for
-    milliseconds with a model of 6,144 experts.
-    """
-
-    def __init__(
-        self, peers: Peers, experts: Sequence[ExpertId], part: str = "expert", availability: Availability | None = None
-    ) -> None:
-        """Track the model's ``experts``. Without ``availability``, no disks are known, and messages say ``part``."""
-        self._peers = peers
-        self._experts = experts
-        self._availability = availability or Availability(peers.node, "", dict.fromkeys(experts, 1), part, peers.roster)
-        self._lacking: tuple[object, list[ExpertId]] = None, []
-        self._status: tuple[object, CoverageStatus] | None = None
-        self._by_layer: dict[int, list[ExpertId]] = {}
-        for expert in sorted(experts):
-            self._by_layer.setdefault(expert.layer, []).append(expert)
-        self._layers: dict[int, tuple[object, list[list[int]]]] = {}
-        self._layers_lacking: dict[int, tuple[int, list[ExpertId]]] = {}
-
-    def lacking(self) -> list[ExpertId]:
-        """Return the experts that have no holder."""
-        key = self._peers.view.holders_version  # covers this node's own experts too, which are published at once
-        if self._lacking[0] != key:
-            self._lacking = key, list(chain.from_iterable(map(self._lacking_in, self._by_layer)))
-        return self._lacking[1]
-
-    def _lacking_in(self, layer: int) -> list[ExpertId]:
-        """Return one layer's part of `lacking`. Usually few layers have changed."""
-        experts = self._by_layer[layer]
-        bits = (1 << len(experts)) - 1
-        for node in self._peers.view.nodes.values():
-            bits &= ~int.from_bytes(node.holdings.get(layer, b""), "little")
-        if layer not in self._layers_lacking or self._layers_lacking[layer][0] != bits:
-            indices = unpack_bitmap(bits.to_bytes(len(experts) // 8 + 1, "little"))
-            self._layers_lacking[layer] = bits, [experts[index] for index in indices]
-        return self._layers_lacking[layer][1]
-
-    def problem(self, missing: Callable[[], int], own: OwnState | None = None) -> MeshmoeError | None:
-        """Return why the mesh lacks the weights for a request, or None if it has them; see `Availability.problem`.
-
-        Args:
-            missing: Returns the additional bytes of capacity that the mesh needs to hold every expert once.
-            own: What else this node knows. Without it, every expert must have a holder.
-        """
-        if not self.lacking():
-            return None
-        own = (own or OwnState())._replace(unfound=self._peers.lost, missing_bytes=missing())
-        return self._availability.problem(self._peers.view.nodes, own, time.time())
-
-    def status(self, missing_bytes: int) -> CoverageStatus:
-        """Report the holders of every expert. ``missing_bytes`` is the additional capacity that the mesh needs."""
-        names = self._peers.node, *self._peers.listed()
-        key = self._peers.view.holders_version, names
-        if self._status is None or self._status[0] != key:
-            self._status = key, self._compute(names)
-        return replace(self._status[1], missing_bytes=missing_bytes)
-
-    def _compute(self, names: tuple[NodeId, ...]) -> CoverageStatus:
-        view = self._peers.view
-        shown = [(place, view.nodes[name].holdings) for place, name in enumerate(names) if name in view.nodes]
-        by_layer = []
-        for layer in range(1 + max(self._by_layer)):
-            resident = [(place, holdings.get(layer, b"")) for place, holdings in shown]
-            if layer not in self._layers or self._layers[layer][0] != resident:  # usually few layers have changed
-                holders: list[list[int]] = [[] for _ in self._by_layer.get(layer, ())]
-                for place, bitmap in resident:
-                    for index in unpack_bitmap(bitmap):
-                        holders[index].append(place)
-                self._layers[layer] = resident, holders
-            by_layer.append(self._layers[layer][1])
-        covered = len(self._experts) - len(self.lacking())
-        copies = sum(int.from_bytes(bitmap).bit_count() for _, holdings in shown for bitmap in holdings.values())
-        return CoverageStatus(
-            covered=covered,
-            total=len(self._experts),
-            replicas_mean=copies / covered if covered else 0.0,
-            missing_bytes=0,
-            holder_map_digest=view.holder_digest().hex(),
-            holders_by_layer=by_layer,
-        )

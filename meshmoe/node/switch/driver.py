@@ -66,6 +66,7 @@ from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_mo
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import SwitchStatus
+from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
@@ -206,8 +207,8 @@ class SwitchDriver:
     async def _poll(self) -> None:
         while True:
             switching = self.ledger.preparing or self.ledger.loading or self.is_switching
-            with trio.move_on_after(POLL_S if switching else 10 * POLL_S) as self._pause:
-                await trio.sleep_forever()
+            with trio.CancelScope() as self._pause:
+                await next_beat(POLL_S if switching else 10 * POLL_S)
             if self.is_switching and self._has_loaded():
                 self._loading_until_s = -math.inf
             if not self.gate.accepting and self.gate.is_idle:

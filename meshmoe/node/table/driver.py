@@ -55,7 +55,7 @@ class Sharing(Protocol):
         """Have the mesh change to another of its shared models."""
 
     def publish(self) -> None:
-        """Publish the table's report if it has changed."""
+        """Publish the table's report if it has changed, and keep the node from being idle while it has requests."""
 
     def pin(self, stack: ExitStack) -> Any:
         """Return the current shared model for one request, which ends with ``stack``."""
@@ -206,7 +206,7 @@ class TableDriver:
         key = request.key
         if key is not None and not isinstance(key, SharedModel):
             self.counts[key.name]["requests"] += 1
-        elif self.sharing is not None:
+        if self.sharing is not None:
             self.sharing.update()
         answer = _Answer()
         self._answers[request] = answer

@@ -28,6 +28,7 @@ from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
+from meshmoe.transport.base import next_beat
 
 _UPDATE_S = 0.25
 _LOADING_UPDATE_S = 0.02
@@ -152,7 +153,9 @@ class SharedDriver:
             while True:
                 self.update()
                 is_hurried = self._machine.waiting_count and self._machine.mesh.is_loading and not self.is_asleep
-                await trio.sleep(_LOADING_UPDATE_S if is_hurried else _UPDATE_S)
+                interval_s = _LOADING_UPDATE_S if is_hurried else _UPDATE_S
+                network = self._node.network
+                await (next_beat(interval_s) if network is None else network.activity.next_beat(interval_s))
 
     async def follow(self, network: Network) -> None:
         """Pass on the changes in gossip, until cancelled."""
@@ -246,6 +249,8 @@ class SharedDriver:
     def publish(self) -> None:
         """See `Sharing`."""
         network = self._node.network
+        if network is not None and any(entry.requests for entry in self._machine.entries.values()):
+            network.activity.note()
         report = msgspec.structs.replace(self._machine.report, expires_s=self._published_expiry_s())
         if network is not None and network.gossip.view.nodes[self._node.settings.node].sleep != report:
             network.gossip.publish(report)
@@ -316,6 +321,7 @@ class SharedDriver:
 
     async def unload(self, model: SharedModel) -> None:
         """Let a model sleep now. Returns when it does, or after a moment if it is in use or may not sleep."""
+        self.update()
         if model == self.current() and self._node.worker is not None and self._machine.may_sleep:
             self.table.feed(events.Stopped(model))
             with trio.move_on_after(STOP_S):

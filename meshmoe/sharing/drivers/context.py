@@ -16,6 +16,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.engine.backends.base import Backend
+from meshmoe.network.activity import Activity
 from meshmoe.sharing.drivers.placement import PlacementDriver
 
 _FILE = "mesh-context"
@@ -38,6 +39,7 @@ class ContextDriver:
         backend: Backend,
         expected_tokens: Callable[[], int],
         placement: PlacementDriver,
+        activity: Activity,
         directory: Path,
         key: str,
     ) -> None:
@@ -48,6 +50,7 @@ class ContextDriver:
         self._backend = backend
         self._expected_tokens = expected_tokens
         self._placement = placement
+        self._activity = activity
         self._path = directory / _FILE
         self._key = key
         self._seen_s: dict[int, float] = {}
@@ -69,7 +72,7 @@ class ContextDriver:
         while True:
             self._update()
             await self._store()
-            await trio.sleep(_INTERVAL_S)
+            await self._activity.next_beat(_INTERVAL_S)
 
     def _update(self) -> None:
         now_s = trio.current_time()

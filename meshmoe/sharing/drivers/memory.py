@@ -29,6 +29,7 @@ from meshmoe.mesh.memory.machine import NodeMemory
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.network.peers import Peers
 from meshmoe.status.schema import MemoryStatus
+from meshmoe.transport.base import next_beat
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""
@@ -53,7 +54,7 @@ async def release_pinned_memory(engine: Engine) -> None:
     """
     backend = engine.backend
     while isinstance(backend, NativeBackend) and backend.gpu is not None:
-        await trio.sleep(_PINNED_CHECK_S)
+        await next_beat(_PINNED_CHECK_S)
         if backend.residents.should_unpin:
             engine.compute.job_loop.tell(lambda _: backend.refresh(), None)
 
@@ -66,7 +67,7 @@ async def release_workspaces(engine: Engine) -> None:
     seen_tokens = 0
     has_computed = False
     while True:
-        await trio.sleep(_IDLE_CHECK_S)
+        await next_beat(_IDLE_CHECK_S)
         tokens = engine.stats().tokens_written
         if engine.is_computing(within_s=_IDLE_CHECK_S) or tokens != seen_tokens:
             has_computed = True

@@ -23,13 +23,15 @@ from meshmoe.core.files import write_whole
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.gossip.messages import KV_EPOCH_MAX, KvEpoch
 from meshmoe.model.store.expert_store import ExpertStore
+from meshmoe.network.activity import IDLE_BEAT_S
 from meshmoe.network.peers import GossipDriver
 from meshmoe.state.paths import KV_FILES, weight_dirs
 from meshmoe.state.saved_prompts import forget_prompts
+from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.2
+_LOOK_S = 0.25
 
 _REPAIR_WAIT_S = 10.0
 """How long a request waits for a repair. It is then refused here, or begins in spite of a peer's stalled repair."""
@@ -63,7 +65,7 @@ class DamageGuard:
         try:
             while True:
                 await self._update()
-                await trio.sleep(_LOOK_S)
+                await (next_beat(IDLE_BEAT_S) if self._gossip is None else self._gossip.activity.next_beat(_LOOK_S))
         finally:
             self._publish(is_repairing=False)
 

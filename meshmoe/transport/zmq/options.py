@@ -49,7 +49,8 @@ class ZmqKnobs:
         heartbeat_timeout_ms: A peer that is silent this long after a ping is disconnected (ZMQ_HEARTBEAT_TIMEOUT).
             This allows for three lost pings in a row, and detects a frozen machine after interval + timeout = 2.0 s.
             It applies only to the control lane, with which the transport ends the other two.
-        data_timeout_ms: The same for the data and bulk lanes, whose pings wait behind megabytes on a slow link. It
+        data_interval_mult: The data and bulk lanes are pinged this many times less often, which saves CPU time.
+        data_timeout_ms: The timeout for the data and bulk lanes, whose pings wait behind megabytes on a slow link. It
             only ends a connection that the receiver has stopped reading for good, as after ZMQ_ROUTER_HANDOVER.
         heartbeat_ttl_ms: The timeout that the receiving side is asked to apply (ZMQ_HEARTBEAT_TTL), so that it notices
             a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms.
@@ -77,6 +78,7 @@ class ZmqKnobs:
 
     heartbeat_interval_ms: int = 500
     heartbeat_timeout_ms: int = 1500
+    data_interval_mult: int = 10
     data_timeout_ms: int = 300_000
     heartbeat_ttl_ms: int = 2000
     handshake_ms_max: int = 2000
@@ -117,8 +119,8 @@ class ZmqKnobs:
             raw.set(zmq.CURVE_SERVERKEY, peer_key)
         raw.set(zmq.ROUTING_ID, identity)
         raw.set(zmq.SNDHWM, _SEND_HWM[lane])
-        raw.set(zmq.HEARTBEAT_IVL, self.heartbeat_interval_ms)
         is_control = lane is Lane.CONTROL
+        raw.set(zmq.HEARTBEAT_IVL, self.heartbeat_interval_ms * (1 if is_control else self.data_interval_mult))
         raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms if is_control else self.data_timeout_ms)
         raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms if is_control else 0)
         # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.

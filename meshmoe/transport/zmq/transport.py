@@ -59,6 +59,9 @@ _STANDSTILL_S = 1.0
 _ANSWERS_LOOK_S = 0.25
 """Interval between checks for what peers write to this node's sending sockets, and for lanes that need a tunnel."""
 
+_CALM_LOOKS = 4
+"""Those checks are this many times less frequent while all lanes are connected and no peer has asked to call back."""
+
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
 
@@ -144,6 +147,8 @@ class ZmqTransport:
         self._broke_alone: Counter[NodeId] = Counter()
         self._control_lost_s: dict[NodeId, float] = {}
         self._awake_since_s = -math.inf
+        self._calls_back = False
+        self._pause = trio.CancelScope()
         self._outbound: dict[NodeId, dict[Lane, OutboundLane]] = {}
         self._inbound: dict[Lane, InboundLane] = {}
         self.thread: InboundThread | None = None
@@ -201,6 +206,7 @@ class ZmqTransport:
                 current = None
             if current is None and target.port:
                 lanes[lane] = self._open_outbound(peer, lane, target)
+                self._look_soon()
 
     def _may_connect(self, peer: NodeId) -> bool:
         return self._keyring is None or self._keyring.key_of(peer) is not None
@@ -397,12 +403,14 @@ class ZmqTransport:
 
     async def _look_after_lanes(self) -> None:
         """Read what peers write to sending sockets, and try tunnels for the lanes that are not connected."""
-        looked_s = trio.current_time()
         while not self._closed:
-            await next_beat(_ANSWERS_LOOK_S)
-            if trio.current_time() - looked_s > _STANDSTILL_S:
-                self._awake_since_s = trio.current_time()
+            are_connected = all(outbound.connected for lanes in self._outbound.values() for outbound in lanes.values())
+            interval_s = _ANSWERS_LOOK_S * (_CALM_LOOKS if are_connected and not self._calls_back else 1)
             looked_s = trio.current_time()
+            with trio.CancelScope() as self._pause:
+                await next_beat(interval_s)
+            if trio.current_time() - looked_s > max(_STANDSTILL_S, interval_s + _ANSWERS_LOOK_S):
+                self._awake_since_s = trio.current_time()
             for peer, lanes in list(self._outbound.items()):
                 for lane in [lane for lane, outbound in lanes.items() if not self._read(peer, lane, outbound)]:
                     logger.warning("%s wrote to a send-only connection: closing its %s lane", peer, lane.name.lower())
@@ -430,10 +438,15 @@ class ZmqTransport:
             message = _call_back_in(frames) if lane is Lane.CONTROL else None
             if message is None:
                 return False
+            self._calls_back = True
             self.tunnels.serve(peer, message)
         return len(written) <= WRITTEN_MAX
 
+    def _look_soon(self) -> None:
+        self._pause.deadline = min(self._pause.deadline, trio.current_time() + _ANSWERS_LOOK_S)
+
     def _lost(self, peer: NodeId, lane: Lane) -> None:
+        self._look_soon()
         for listener in self._listeners:
             listener(peer, lane)
         if lane is Lane.CONTROL:

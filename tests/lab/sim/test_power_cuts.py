@@ -48,7 +48,7 @@ class Home:
                 views = node.mesh.gossip.view.nodes
                 self.rosters[node.name].observe(views, self.world.clock.now)
                 node.mesh.publish(self.rosters[node.name].news(views))
-                if len(node.mesh.gossip.view.holder_map()) == len(self.world.expert_bytes):
+                if len(node.mesh.gossip.view.held()) == len(self.world.expert_bytes):
                     self.has_served.add((node.name, node.generation))
 
     def come_to_rest(self):

@@ -105,7 +105,7 @@ def test_a_newcomer_learns_everything(seed):
     net.run(5)
     newcomer = net.start("newcomer")
     net.introduce(newcomer, nodes[0])
-    assert net.run(2, until=lambda: len(newcomer.gossip.view.holder_map()) == 6)
+    assert net.run(2, until=lambda: len(newcomer.gossip.view.held()) == 6)
     net.tell(newcomer, Publish((Holdings.of(0, [9]),)))
     assert net.run(2, until=lambda: all(n.gossip.view.holders(ExpertId(0, 9)) for n in net.active()))
 
@@ -117,7 +117,7 @@ def test_who_left_or_died_holds_nothing(seed):
     net.run(5)
     net.leave(nodes[1])
     net.crash(nodes[2])
-    assert net.run(12, until=lambda: all(len(n.gossip.view.holder_map()) == 4 for n in net.active()))
+    assert net.run(12, until=lambda: all(len(n.gossip.view.held()) == 4 for n in net.active()))
     net.run(BRISK.dead_retain_s + 30)
     for node in net.active():
         assert node.gossip.view.nodes.keys() == {other.node for other in net.active()}
@@ -147,13 +147,13 @@ def test_both_sides_of_a_partition_go_on_and_merge(seed):
     net.run(5)
     net.partition(nodes[:3], nodes[3:])
     net.run(15)
-    assert len(nodes[0].gossip.view.holder_map()) == 3
+    assert len(nodes[0].gossip.view.held()) == 3
     for index, node in enumerate(nodes):
         net.tell(node, Publish((Holdings.of(0, [index, index + 10]),)))
     net.run(5)
     net.heal()
     assert net.run(20, until=lambda: net.converged() and agreed(net))
-    assert all(len(node.gossip.view.holder_map()) == 12 for node in nodes)
+    assert all(len(node.gossip.view.held()) == 12 for node in nodes)
 
 
 @pytest.mark.slow

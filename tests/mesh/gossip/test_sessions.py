@@ -53,16 +53,16 @@ def test_a_sleeping_node_holds_nothing_and_keeps_its_other_entries():
     assert gossip.view.holders(ExpertId(0, 3)) == (A,)
     gossip._store.absorb(asleep, 0.0)
     view = gossip.view.nodes[A]
-    assert (gossip.view.holder_map(), view.info.state, view.load) == ({}, "starting", Load(1, 2))
+    assert (gossip.view.held(), view.info.state, view.load) == (set(), "starting", Load(1, 2))
 
 
 def test_a_peer_with_another_model_is_starting_until_this_node_has_that_too():
     gossip = reader(DAY)
     for delta in deltas_of([DAY, NIGHT])[0]:
         gossip._store.absorb(delta, 0.0)
-    assert (gossip.view.holder_map(), gossip.view.nodes[A].info.state) == ({}, "starting")
+    assert (gossip.view.held(), gossip.view.nodes[A].info.state) == (set(), "starting")
     gossip.handle(Publish((info(NIGHT),)), 0.0)
-    assert (gossip.view.holder_map(), gossip.view.nodes[A].info) == ({ExpertId(1, 3): (A,)}, info(NIGHT))
+    assert (gossip.view.held(), gossip.view.nodes[A].info) == ({ExpertId(1, 3)}, info(NIGHT))
 
 
 @given(st.lists(st.sampled_from([DAY, NIGHT, None]), max_size=6), st.randoms(use_true_random=False))

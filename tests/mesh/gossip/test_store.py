@@ -77,9 +77,9 @@ def test_the_first_entries_received_may_be_of_a_later_run():
     bench = Bench(A, B)
     bench.hear(A, GossipPush([holdings(B, 2, generation=2)]))
     assert B not in bench.view.nodes
-    assert bench.view.holder_map() == {}
+    assert bench.view.held() == set()
     bench.do(MemberSuspect(member(B, MemberState.SUSPECT)))
-    assert bench.view.holder_map() == {}
+    assert bench.view.held() == set()
 
 
 def test_strangers_are_dropped_if_membership_never_speaks_of_them():

@@ -45,7 +45,7 @@ def test_holders_follow_holdings():
     view.set(B, "holdings/0", None)
     assert view.holders(ExpertId(0, 3)) == (A,)
     view.hide(A)
-    assert view.holder_map() == {}
+    assert view.held() == set()
 
 
 def test_the_prevailing_claim_comes_first():
@@ -145,7 +145,8 @@ def test_the_index_is_what_one_would_build_from_scratch(taken):
     for (node, layer), indices in sorted(holds.items()):
         for index in indices:
             expected.setdefault(ExpertId(layer, index), []).append(node)
-    assert view.holder_map() == {expert: tuple(sorted(nodes)) for expert, nodes in expected.items()}
+    assert view.held() == expected.keys()
+    assert all(view.holders(expert) == tuple(sorted(nodes)) for expert, nodes in expected.items())
     for layer in range(3):
         for index in range(21):
             claimants = sorted(

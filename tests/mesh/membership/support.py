@@ -31,7 +31,8 @@ class DrivenMachine:
 
     def __init__(self, *members, config=LAN):
         self.now = 50.0
-        self.machine = Membership(config, ME, GENERATION, address(9), Random(1), self.now)
+        self.connected = set()
+        self.machine = Membership(config, ME, GENERATION, address(9), Random(1), self.now, self.connected.__contains__)
         for member in members:
             self.learn(member)
 

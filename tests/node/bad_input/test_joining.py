@@ -160,6 +160,14 @@ def test_a_name_that_is_taken(
     assert mesh.others_of_first()["second"] == "alive"
 
 
+def test_a_mesh_of_the_supported_size(
+    fails: Fails, models: Models, mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handshake, "MESH_NODES_MAX", 2)
+    line = fails("--model", models.good, "--peer", mesh.word, code=5)
+    assert line == f"{mesh.address} refused: a mesh supports at most 2 nodes: run `meshmoe leave` on another one first"
+
+
 def test_capacity_too_small_in_a_mesh(fails: Fails, models: Models, mesh: Mesh) -> None:
     line = fails("--peer", mesh.word, "--model", models.good, "--capacity", "1KiB", code=4)
     assert "is too small for one expert" in line

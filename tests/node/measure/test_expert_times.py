@@ -47,7 +47,7 @@ class Loading:
 @example(loaded_s=40, peers_s=50)
 def test_a_disturbed_measurement_is_corrected_when_its_cause_ends_even_during_requests(loaded_s, peers_s):
     engine = SimpleNamespace(pool=Loading(loaded_s), backend=SimpleNamespace(gpu=None), is_computing=lambda **_: True)
-    peers = SimpleNamespace(view=SimpleNamespace(holder_map=dict), nearest_first=list, node="alone")
+    peers = SimpleNamespace(view=SimpleNamespace(nodes={}), nearest_first=list, node="alone")
     engine.model = edge()[1]
 
     def is_moving():
@@ -73,7 +73,7 @@ def test_a_disturbed_measurement_is_corrected_when_its_cause_ends_even_during_re
 def test_a_slow_download_does_not_use_up_the_measurements(gap_s, monkeypatch):
     engine = SimpleNamespace(pool=Loading(500, gap_s), backend=SimpleNamespace(gpu=None), model=edge()[1])
     engine.is_computing = lambda **_: False
-    peers = SimpleNamespace(view=SimpleNamespace(holder_map=dict), nearest_first=list, node="alone")
+    peers = SimpleNamespace(view=SimpleNamespace(nodes={}), nearest_first=list, node="alone")
 
     def is_moving():
         return trio.current_time() < 500

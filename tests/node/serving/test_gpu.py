@@ -213,7 +213,7 @@ def test_a_machine_whose_gpu_fails_while_it_is_timed_is_timed_anew(tmp_path, mon
         return timed(*arguments)
 
     monkeypatch.setattr(calibration, "_compute_run", failing)
-    peers = SimpleNamespace(view=SimpleNamespace(holder_map=dict, nodes={}), nearest_first=list, node="alone")
+    peers = SimpleNamespace(view=SimpleNamespace(nodes={}), nearest_first=list, node="alone")
 
     async def main():
         async with open_engine(model, pool_of(checkpoint, model, model.experts)) as engine:

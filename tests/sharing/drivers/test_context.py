@@ -18,7 +18,7 @@ class Run:
         self.backend = SimpleNamespace(tokens_max=tokens, blocks=SimpleNamespace(tokens_max=lambda: ALONE))
         self.placement = SimpleNamespace(is_moving=False)
         self.clock = MockClock(autojump_threshold=0)
-        self.driver = ContextDriver(self.backend, lambda: expected, self.placement, directory, key)
+        self.driver = ContextDriver(self.backend, lambda: expected, self.placement, None, directory, key)
         trio.run(self.driver.restore, clock=self.clock)
 
     def after(self, seconds):

@@ -6,7 +6,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.messages import Holdings
 from meshmoe.mesh.gossip.store import View
 from meshmoe.network.peers import Peers
-from meshmoe.node.serving.requests import Coverage
+from meshmoe.node.coverage import Coverage
 
 ME, OTHER = NodeId("a"), NodeId("b")
 

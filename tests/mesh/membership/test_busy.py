@@ -1,0 +1,41 @@
+"""A member whose connection stands is busy, and not silent."""
+
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import MemberSuspect
+from tests.mesh.membership.support import ALIVE, DEAD, SUSPECT, A, B, C, DrivenMachine, acks_of, kinds, update_of
+
+
+def connected(*members):
+    bench = DrivenMachine(*members)
+    bench.connected.update(members)
+    return bench
+
+
+def test_a_member_that_answers_late_again_and_again_is_never_suspected():
+    bench = connected(A, B, C)
+    for _ in range(5):
+        assert kinds(bench.run(LAN.busy_s_max - 1, answer=acks_of(B, C))) == []
+        assert kinds(bench.run(1, answer=acks_of(A, B, C))) == []
+    assert bench.state(A) is ALIVE
+
+
+def test_a_busy_member_is_suspected_as_soon_as_its_connection_breaks():
+    bench = connected(A, B)
+    bench.run(5, answer=acks_of(B))
+    bench.connected.remove(A)
+    assert kinds(bench.run(LAN.probe_timeout_s, answer=acks_of(B))) == [MemberSuspect]
+
+
+def test_a_member_whose_event_loop_hangs_is_declared_dead_in_the_end():
+    bench = connected(A)
+    bench.run(LAN.busy_s_max + 1)
+    assert bench.state(A) is SUSPECT
+    bench.run(LAN.busy_s_max + 1)
+    assert bench.state(A) is DEAD
+
+
+def test_the_accusations_of_others_do_not_convict_a_busy_member():
+    bench = connected(A, B, C)
+    bench.news(update_of(A, SUSPECT, accusers=[B, C]), sender=B)
+    bench.run(LAN.busy_s_max - 1, answer=acks_of(B, C))
+    assert bench.state(A) is SUSPECT
