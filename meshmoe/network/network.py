@@ -23,7 +23,16 @@ from meshmoe.mesh.gossip.messages import Value
 from meshmoe.mesh.gossip.reach import only_dials_out
 from meshmoe.mesh.gossip.store import NodeView, View, reaches_of
 from meshmoe.mesh.membership.config import PRESETS
-from meshmoe.mesh.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict, Reunited
+from meshmoe.mesh.membership.events import (
+    Doubted,
+    MemberChange,
+    MemberDead,
+    MemberLeft,
+    Moved,
+    NameConflict,
+    Refused,
+    Reunited,
+)
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
@@ -185,6 +194,7 @@ class Network:
         self._reach: ReachDriver | None = None
         if isinstance(transport, TunnelingTransport):
             self._reach = ReachDriver(node, self.messenger, transport, self.gossip)
+        self._lost_in, self._lost = trio.open_memory_channel[Member](math.inf)
         transport.on_lost(self._connection_lost)
         self._refuse_calls()
 
@@ -243,6 +253,7 @@ class Network:
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)
+            nursery.start_soon(self._find_exits)
             while True:
                 await self.activity.next_beat(_ADDRESSES_EVERY_S)
                 self.follow_addresses()
@@ -292,6 +303,20 @@ class Network:
             self.calls.fail_peer(peer, "has lost its connection")
         if lane is not Lane.BULK:
             self.membership.feed(Doubted(peer))
+        if lane is Lane.CONTROL and (member := self.membership.machine.members.get(peer)) is not None:
+            self._lost_in.send_nowait(member)
+
+    async def _find_exits(self) -> None:
+        """Tell membership which of the members that have lost their connection have exited, until cancelled."""
+        transport = self.messenger.transport
+
+        async def check(member: Member) -> None:
+            if isinstance(transport, MultipathTransport) and await transport.is_refusing(member.node):
+                self.membership.feed(Refused(member.node, member.generation))
+
+        async with trio.open_nursery() as nursery:
+            async for member in self._lost:
+                nursery.start_soon(check, member)
 
     def _member_changed(self, change: MemberChange) -> None:
         if isinstance(change, MemberDead | MemberLeft):

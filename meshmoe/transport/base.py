@@ -193,6 +193,9 @@ class MultipathTransport(Transport, Protocol):
     def hosts_in_use(self, peer: NodeId) -> set[str]:
         """Return the IP addresses to which the lanes of ``peer`` are connected; empty unless all of them are."""
 
+    async def is_refusing(self, peer: NodeId) -> bool:
+        """Return whether the machine at which ``peer`` last answered reports that nothing listens on its port."""
+
     def open_path(self, peer: NodeId, host: str) -> AbstractAsyncContextManager[SendParcel]:
         """Open a further connection to the bulk lane of ``peer`` at one address, for the duration of a block.
 

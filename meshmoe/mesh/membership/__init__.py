@@ -20,6 +20,7 @@ So do these rules for probes and suspicions:
   of the time, and eight attempts fail 10% of the time.
 - A member whose connection still answers the transport's pings is busy, and is suspected only after 15 s. A crash
   breaks the connection at once, and a freeze or a pulled cable within 2 s.
+- A member whose port is closed has exited. It is dead unless it answers one probe of 0.3 s, directly or through others.
 - A node that receives a suspicion probes the suspect itself, in every window, and never declares dead a member that it
   has reached in the meantime. This produces confirmations immediately, so real failures are detected in the minimum
   time. Each such probe carries the suspicion, so one round trip clears a false one. The cost is that every node probes

@@ -48,6 +48,13 @@ class Doubted(msgspec.Struct, frozen=True):
     node: NodeId
 
 
+class Refused(msgspec.Struct, frozen=True):
+    """A member's connection has broken, and its machine reports that nothing listens on its port any more."""
+
+    node: NodeId
+    generation: int
+
+
 class Parted(msgspec.Struct, frozen=True):
     """The runtime has found that a member's run does not belong in this mesh. Only its later runs are accepted."""
 
@@ -69,7 +76,9 @@ class Farewell(msgspec.Struct, frozen=True):
     """Notify all members that this node is leaving. The machine returns `FarewellFinished` when it has."""
 
 
-type MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | Reunited | LocalHealth | Farewell
+type MembershipEvent = (
+    Tick | Received | Learned | Moved | Doubted | Refused | Parted | Reunited | LocalHealth | Farewell
+)
 
 
 class Connect(msgspec.Struct, frozen=True):

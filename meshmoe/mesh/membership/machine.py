@@ -34,6 +34,7 @@ from meshmoe.mesh.membership.events import (
     NameConflict,
     Parted,
     Received,
+    Refused,
     Reunited,
     Tick,
 )
@@ -121,6 +122,10 @@ class Membership:
                 member = self._table.members.get(node)
                 if member is not None and member.state.present:
                     self._prober.start(member, now)
+            case Refused(node, generation):
+                member = self._table.members.get(node)
+                if member is not None and member.generation == generation and member.state.present:
+                    self._prober.confirm_exit(member, now)
             case Parted(node, generation):
                 self._table.part(node, generation, now)
             case Reunited():

@@ -46,6 +46,7 @@ class _OwnProbe:
     sent_s: list[float] = field(default_factory=list)
     relays: frozenset[NodeId] = frozenset()
     nacks: set[NodeId] = field(default_factory=set)
+    is_final: bool = False
 
 
 @dataclass(slots=True)
@@ -94,6 +95,21 @@ class Prober:
         self._probe_of[member.node] = probe_id
         self._local.timers.set(Timer(TimerKind.END, probe_id), probe.ends_s)
         self._send_attempt(probe_id, probe, now)
+
+    def confirm_exit(self, member: Member, now: float) -> None:
+        """Give a member whose port is closed one short probe, after which it is dead without a suspicion.
+
+        Relays are asked at once, because a firewall that rejects only this node looks the same.
+        """
+        if member.node in self._probe_of:
+            self._drop(self._probe_of[member.node])
+        self.start(member, now)
+        probe_id = self._probe_of[member.node]
+        probe = self._probes[probe_id]
+        probe.is_final = True
+        probe.ends_s = now + self._local.config.probe_timeout_s
+        self._local.timers.set(Timer(TimerKind.END, probe_id), probe.ends_s)
+        self._ask_relays(probe_id, probe, now)
 
     def _send_attempt(self, probe_id: int, probe: _OwnProbe, now: float) -> None:
         self._send_probe(probe_id, probe.target, probe.generation, len(probe.sent_s))
@@ -153,17 +169,26 @@ class Prober:
         """Nobody answered. Accuse the target, unless it seems to be only busy."""
         probe = self._probes[probe_id]
         if self._is_busy(probe, now):
+            probe.is_final = False
             self._local.timers.set(Timer(TimerKind.END, probe_id), now + self._local.config.probe_timeout_s)
             self._send_attempt(probe_id, probe, now)
             return
         self._drop(probe_id)
         self._remember(probe_id, probe.target)
+        if probe.is_final and self._present(probe) is not None:
+            self._table.convict(probe.target, now)
+            return
         self._local.awareness.failed(len(probe.relays), len(probe.nacks))
         self._table.accuse(probe.target, probe.generation, now)
 
-    def _is_busy(self, probe: _OwnProbe, now: float) -> bool:
+    def _present(self, probe: _OwnProbe) -> Member | None:
+        """Return a probe's target, unless that run of it is known to have ended."""
         member = self._table.members.get(probe.target)
-        if member is None or member.generation != probe.generation or not member.state.present:
+        return member if member is not None and member.generation == probe.generation and member.state.present else None
+
+    def _is_busy(self, probe: _OwnProbe, now: float) -> bool:
+        member = self._present(probe)
+        if member is None:
             return False
         since_s = probe.started_s if member.state is MemberState.ALIVE else min(probe.started_s, member.since_s)
         is_hung = now - since_s >= self._local.config.busy_s_max or len(probe.sent_s) >= _ATTEMPTS_MAX

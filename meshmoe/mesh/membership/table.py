@@ -6,7 +6,7 @@ verdict). The invariants are:
 - A member's record only rises in the order of `MemberReport`.
 - Every suspect has a `Suspicion` and two timers (verify, judge).
 - Every member that is alive, suspect or dead is connected. One that left is connected only during a visit.
-- A node declares a suspect dead only if its own probes of it have failed during the suspicion.
+- A node declares a suspect dead only if its own probes of it have failed during the suspicion, or its port is closed.
 """
 
 from __future__ import annotations

@@ -30,6 +30,13 @@ _STAGGER_S = 0.25
 _LOOK_UP_AGAIN_S = 5.0
 """While no address answers, names are resolved again at this interval, because they may have moved."""
 
+_REFUSAL_TRIES = 3
+_REFUSAL_PAUSE_S = 0.05
+"""A process that exits closes its sockets one by one, so its port may stay open for a moment."""
+
+_REFUSAL_S_MAX = 3.0
+"""Windows repeats a refused attempt for two seconds before it reports that."""
+
 
 class Dialler:
     """Decides where one socket connects to."""
@@ -202,6 +209,19 @@ class Dialler:
                 results = await trio.socket.getaddrinfo(name, self.port, type=trio.socket.SOCK_STREAM)
                 found += [address_of(str(result[4][0]), self.port) for result in results]
         return found
+
+
+async def is_refused(host: str, port: int) -> bool:
+    """Return whether a TCP connection to an IP address is refused, as opposed to accepted or unanswered."""
+    for _ in range(_REFUSAL_TRIES):
+        with suppress(OSError), trio.socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as attempt:
+            try:
+                with trio.move_on_after(_REFUSAL_S_MAX):
+                    await attempt.connect((host, port))
+            except ConnectionRefusedError:
+                return True
+        await trio.sleep(_REFUSAL_PAUSE_S)
+    return False
 
 
 def literal_hosts(hosts: Sequence[str]) -> list[str]:

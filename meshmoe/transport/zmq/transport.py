@@ -43,7 +43,7 @@ from meshmoe.transport.codec import CODEC, Frame, seal, unseal
 from meshmoe.transport.keyring import Identity, Keyring, identity_bytes
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Tunnels
-from meshmoe.transport.zmq.dialling import address_of, host_of, is_own, literal_hosts
+from meshmoe.transport.zmq.dialling import address_of, host_of, is_own, is_refused, literal_hosts
 from meshmoe.transport.zmq.options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
 from meshmoe.transport.zmq.outbound import WRITTEN_MAX, OutboundLane, Target
 from meshmoe.transport.zmq.socket import InboundLane, InboundThread, ZapHandler
@@ -239,6 +239,13 @@ class ZmqTransport:
         if not all(outbound.connected for outbound in lanes):
             return set()
         return {outbound.way for outbound in lanes if outbound.way is not None}
+
+    async def is_refusing(self, peer: NodeId) -> bool:
+        """See `MultipathTransport.is_refusing`."""
+        outbound = self._outbound.get(peer, {}).get(Lane.CONTROL)
+        if outbound is None or outbound.way is None or outbound.way in TUNNEL_WAYS:
+            return False
+        return await is_refused(outbound.way, self._wanted[peer].control_port)
 
     def way_to(self, peer: NodeId) -> str | None:
         """See `TunnelingTransport.way_to`."""

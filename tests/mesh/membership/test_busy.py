@@ -1,8 +1,9 @@
-"""A member whose connection stands is busy, and not silent."""
+"""A member whose connection stands is busy, and not silent. One whose port is closed has exited."""
 
 from meshmoe.mesh.membership.config import LAN
-from meshmoe.mesh.membership.events import MemberSuspect
-from tests.mesh.membership.support import ALIVE, DEAD, SUSPECT, A, B, C, DrivenMachine, acks_of, kinds, update_of
+from meshmoe.mesh.membership.events import MemberDead, MemberSuspect, Refused
+from meshmoe.mesh.membership.messages import ProbeAck, ProbeRequest
+from tests.mesh.membership.support import ALIVE, DEAD, SUSPECT, A, B, C, DrivenMachine, acks_of, kinds, sent, update_of
 
 
 def connected(*members):
@@ -39,3 +40,25 @@ def test_the_accusations_of_others_do_not_convict_a_busy_member():
     bench.news(update_of(A, SUSPECT, accusers=[B, C]), sender=B)
     bench.run(LAN.busy_s_max - 1, answer=acks_of(B, C))
     assert bench.state(A) is SUSPECT
+
+
+def test_a_member_whose_port_is_closed_is_dead_after_one_short_probe():
+    bench = DrivenMachine(A, B)
+    bench.do(Refused(A, 1))
+    assert kinds(bench.run(LAN.probe_timeout_s, answer=acks_of(B))) == [MemberDead]
+
+
+def test_a_member_that_refuses_only_this_node_stays_alive():
+    bench = DrivenMachine(A, B)
+    (request,) = sent(bench.do(Refused(A, 1)), ProbeRequest, B)
+    bench.hear(B, ProbeAck(request.id, 0))
+    assert kinds(bench.run(LAN.probe_timeout_s, answer=acks_of(B))) == []
+
+
+def test_a_closed_port_says_nothing_about_a_later_run():
+    bench = DrivenMachine(A, B)
+    bench.do(Refused(A, 1))
+    bench.learn(A, generation=2)
+    bench.do(Refused(A, 1))
+    bench.run(LAN.probe_timeout_s, answer=acks_of(B))
+    assert bench.state(A) is ALIVE

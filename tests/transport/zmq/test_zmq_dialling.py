@@ -132,3 +132,13 @@ def test_an_address_is_written_in_one_way():
 async def test_a_host_name_to_listen_on_is_announced_as_its_address():
     async with open_zmq_transport(A, 1, "localhost") as a:
         assert a.endpoints.host in {found[4][0] for found in socket.getaddrinfo("localhost", 0)}
+
+
+@trio_test
+async def test_only_a_peer_that_has_closed_its_port_is_refusing():
+    async with open_zmq_transport(A, 1) as a:
+        async with open_zmq_transport(B, 1) as b:
+            a.connect(B, b.endpoints)
+            await until(lambda: a.connected(B, Lane.CONTROL))
+            assert not await a.is_refusing(B)
+        assert await a.is_refusing(B)
