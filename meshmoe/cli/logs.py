@@ -1,8 +1,8 @@
 """Logging for ``meshmoe join``: readable lines on a terminal, and one JSON object per line elsewhere.
 
 A JSON line has ``time`` (UTC), ``level``, ``module``, ``message``, ``node``, ``generation`` (which identifies the
-process run, once the node has started), and any fields that the caller adds: ``expert``, ``peer``, the claim's
-``epoch``, ``migration`` and its ``outcome``. The command's own console output becomes such lines too.
+process run, once the node has started), and any fields that the caller adds: ``expert``, ``peer`` and a
+migration's ``outcome``. The command's own console output becomes such lines too.
 """
 
 from __future__ import annotations

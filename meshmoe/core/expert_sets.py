@@ -153,7 +153,7 @@ class ExpertSet(Set[ExpertId]):
         return f"ExpertSet({self})"
 
     @classmethod
-    def _from_iterable(cls, experts: Iterable[Any]) -> ExpertSet:
+    def _from_iterable(cls, experts: Iterable[Any]) -> Any:
         return cls.of(experts)
 
     def _aligned(self, other: Set[Any]) -> tuple[int, int, int]:

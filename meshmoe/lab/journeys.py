@@ -221,9 +221,9 @@ def _at_rest(*nodes: Node) -> bool:
     kept: set[ExpertId] = set()
     for node in nodes:
         custody = _worker(node).custody
-        if custody.machine.intakes or custody.moves:
+        if custody.machine.intakes or custody.machine.moves:
             return False
-        kept |= _held(node) & set(custody.machine.context.book.standing())
+        kept |= _held(node) & set(custody.machine.custody)
     return kept.issuperset(_worker(nodes[0]).model.experts)
 
 

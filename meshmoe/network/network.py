@@ -16,6 +16,7 @@ from random import Random
 import trio
 
 from meshmoe.core.errors import JoinError, MeshmoeError
+from meshmoe.core.expert_sets import NO_EXPERTS
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane, Message
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
@@ -227,7 +228,7 @@ class Network:
         self.basis = None
         self.calls.basis = b""
         self.pacer.reset()
-        self.peers.lost = set()
+        self.peers.lost = NO_EXPERTS
         self.peers.row_bytes = math.inf
         self.restarts.forget()
         self.gossip.withdraw(*values)

@@ -10,6 +10,7 @@ from statistics import median
 
 import trio
 
+from meshmoe.core.expert_sets import NO_EXPERTS
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.expert_pool import PoolChange
@@ -102,9 +103,9 @@ class GossipDriver:
         self.feed(Withdraw(values))
 
     def publish_change(self, change: PoolChange) -> None:
-        """Publish that this node has loaded or dropped an expert."""
-        changed = self._holdings_news.of_one(change.expert, change.resident)
-        if changed:
+        """Publish that this node has loaded or dropped some experts."""
+        before = self._holdings_news.resident
+        if changed := self._holdings_news.of(before | change.experts if change.resident else before - change.experts):
             self.publish(*changed)
 
     async def run(self) -> None:
@@ -135,7 +136,7 @@ class Peers:
     def __init__(self, node: NodeId, view: View, changes: Changes, membership: Membership) -> None:
         self.node = node
         self.view = view
-        self.lost: set[ExpertId] = set()
+        self.lost = NO_EXPERTS
         self.membership = membership
         self.roster = Roster(node)
         self.changes = changes

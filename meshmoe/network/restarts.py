@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 import trio
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.expert_sets import ExpertSet, union
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.network.peers import GossipDriver
@@ -69,9 +70,9 @@ class RestartWatch:
         now = {node: view for node, view in self._gossip.view.nodes.items() if node != self._node}
         return now | {node: restart.before for node, restart in self._restarts.items()}
 
-    def brings_back(self, expert: ExpertId) -> bool:
-        """Return whether a restarting peer has had custody of an expert, so that nobody needs to fetch it."""
-        return any(expert.index in one.before.claims.get(expert.layer, ()) for one in self._restarts.values())
+    def brought_back(self) -> ExpertSet:
+        """Return the experts of which a restarting peer has had custody, so that nobody needs to fetch them."""
+        return union(restart.before.claimed for restart in self._restarts.values())
 
     def forget(self) -> None:
         """Stop keeping the peers' places, because this node has closed the model that they had them in."""
@@ -110,7 +111,7 @@ class RestartWatch:
         is_serving = view.info is not None and view.info.state == "serving" and view.plan is not None
         if not is_serving or view.load is None or view.load.loading_bytes:
             restart.unready_s = now_s
-        has_all = is_serving and _claim_count(view) >= _claim_count(before)
+        has_all = is_serving and len(view.claimed) >= len(before.claimed)
         return view.is_resting or has_all or now_s > restart.unready_s + _SETTLED_S
 
     def _received(self, parcel: Parcel, _: Decoded[Restarting]) -> None:
@@ -121,7 +122,3 @@ class RestartWatch:
             earlier = self._restarts.get(parcel.sender)  # It may restart again before it has loaded everything.
             self._restarts[parcel.sender] = _Restart(view if earlier is None else earlier.before, now_s, now_s, now_s)
             self._began.set()
-
-
-def _claim_count(view: NodeView) -> int:
-    return sum(map(len, view.claims.values()))

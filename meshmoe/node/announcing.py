@@ -76,7 +76,6 @@ def announce(
         memory_bytes_per_s=worker.rates.memory_bytes_per_s if worker is not None else 0,
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,
-        stranded=worker.custody.stranded if worker is not None else (),
         hardware=_hardware("", 0, 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes, gpu.unified_bytes),
         mtp_digest=worker.mtp_digest if worker is not None else None,
         compact_percent=worker.compact_percent if worker is not None else 100,

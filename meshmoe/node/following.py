@@ -97,7 +97,6 @@ class Follower:
             node.model_source = source
             node.announce()
             server.share(source.manifest.model_digest, source.source)
-            nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
             await node.switcher.remember(source)
         elif not node.switcher.history.shares_none and node.switcher.ledger.latest is None:
             await node.models.adopt_last_shared(node.switcher.history)

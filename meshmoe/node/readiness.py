@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import trio
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import Engine
 from meshmoe.node.coverage import Coverage
@@ -64,9 +65,9 @@ class Readiness:
         if self.was_complete or not is_large or self.engine.backend.gpu is not None:  # a GPU warms up with all of them
             return False
         lacking = self.coverage.lacking()
-        if self.custody.intake.problem or not self.custody.on_disk.issuperset(lacking):
+        if self.custody.intake.problem or ExpertSet.of(lacking) - self.custody.on_disk:
             return False
-        if not self.serves_early and set(self.custody.wanted).issuperset(lacking):
+        if not self.serves_early and ExpertSet.of(lacking) <= self.custody.wanted:
             self.serves_early = True
             self.client.before_call = self._load_first
         return self.serves_early

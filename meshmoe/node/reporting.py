@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from itertools import islice
 from pathlib import Path
 
 import trio
@@ -12,13 +13,11 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.scheduler.route_queues import RouteRecord
-from meshmoe.mesh.custody.events import Adopted
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.mesh.membership.messages import Member, MemberState
 from meshmoe.mesh.placement.cost.request_time import Contributions
 from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.network import Network
 from meshmoe.node.served_model import usable_context
 from meshmoe.node.worker import Worker
@@ -46,6 +45,7 @@ from meshmoe.status.schema import (
 from meshmoe.status.weights import RequestRoutes, RouteStatus
 from meshmoe.transport.messages import UnitChunk
 
+_MIGRATIONS_SHOWN_MAX = 32
 _LOST_SHOWN_MAX = 64
 """The status names at most this many lost experts, but counts all of them."""
 
@@ -84,7 +84,7 @@ def with_network(
 ) -> NodeStatus:
     """Add the fields that are available as soon as the node is listening. See `ModelRegistry.only_models`."""
     incoming = [
-        TransferStatus(what=str(one.unit), source=one.peer, done_bytes=one.done_bytes, total_bytes=one.total_bytes)
+        TransferStatus(what=str(one), source=one.peer, done_bytes=one.done_bytes, total_bytes=one.total_bytes)
         for one in network.unit_client.transfers.values()
     ]
     return replace(
@@ -275,9 +275,9 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
         migrations=_migrations(network, worker),
         migrations_ended=_migrations_ended(worker),
         custody=CustodyStatus(
-            experts=len(machine.context.book.standing()),
+            experts=len(machine.custody),
             intakes=machine.intakes,
-            migrations=len(custody.moves),
+            migrations=sum(len(move.experts) for move in machine.moves),
             lost=[str(expert) for expert in lost[:_LOST_SHOWN_MAX]],
             lost_total=len(lost),
             absent_total=absent_total,
@@ -382,16 +382,17 @@ def _paged_bytes(status: NodeStatus, worker: Worker) -> int:
 
 
 def _migrations(network: Network, worker: Worker) -> list[MigrationStatus]:
-    """List the experts whose custody is passing to or from this node."""
+    """List the first experts whose custody is passing to or from this node, each with the progress of its batch."""
+    moves = ((expert, move) for move in worker.custody.machine.moves for expert in move.experts)
     found = []
-    for expert, peer, direction in worker.custody.moves:
-        transfer = network.unit_client.transfers.get(UnitName.of_expert(expert)) if direction == "taking" else None
+    for expert, move in islice(moves, _MIGRATIONS_SHOWN_MAX):
+        transfer = next((one for one in network.unit_client.transfers.values() if expert in one.experts), None)
         found.append(
             MigrationStatus(
                 expert=str(expert),
-                peer=peer,
-                direction=direction,
-                state="fetching" if direction == "taking" else "confirming",
+                peer=move.peer,
+                direction=move.direction,
+                state="fetching" if move.direction == "taking" else "confirming",
                 done_bytes=transfer.done_bytes if transfer is not None else 0,
                 total_bytes=transfer.total_bytes if transfer is not None else 0,
             )
@@ -404,10 +405,7 @@ def _migrations_ended(worker: Worker) -> list[MigrationEndStatus]:
     now = now_s()
     return [
         MigrationEndStatus(
-            expert=str(moved.expert),
-            peer=(moved.predecessor or "") if isinstance(moved, Adopted) else moved.successor,
-            outcome="taken" if isinstance(moved, Adopted) else "given",
-            ago_s=round(now - at_s, 1),
+            expert=str(move.expert), peer=move.peer, outcome=move.outcome, ago_s=round(now - move.at_s, 1)
         )
-        for at_s, moved in reversed(worker.custody.history.moved)
+        for move in reversed(worker.custody.history.moved)
     ]

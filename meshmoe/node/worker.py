@@ -13,6 +13,7 @@ from random import Random
 import trio
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import is_memory_limited, memory
 from meshmoe.core.system import system
@@ -25,7 +26,6 @@ from meshmoe.library.needs import placement_sizes
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.store.forms import Form, form_of
-from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
@@ -182,7 +182,7 @@ class Worker:
 
     def resume(self, state: RestartState) -> None:
         """Continue from the counts and the measurements of the previous process. Call it before `run`."""
-        self.custody.held_before = state.resident
+        self.custody.held_before = ExpertSet.of(state.resident)
         self.placement.keeper.restore(state.demand, time.monotonic() - state.age_s)
         self.serving.lengths.extend(state.lengths)
         if state.speeds is not None and state.speeds.setup == self.rates.setup():
@@ -208,9 +208,9 @@ class Worker:
         await self.rates.measure_gpu_prefill()
         self.warm = True
 
-    def should_delay(self, unit: UnitName) -> bool:
-        """Return whether a unit that is sent or loaded must yield to inference."""
-        arriving = unit.expert_id if unit.kind == "expert" and unit.expert_id not in self.pool else None
+    def should_delay(self, experts: ExpertSet) -> bool:
+        """Return whether a batch of experts, or without any another unit, must yield to inference on its way."""
+        arriving = experts.lowest() if experts and experts.lowest() not in self.pool else None
         decodes = self.engine.is_decoding(within_s=_DECODING_S)
         return self.placement.observer.should_delay(arriving, decodes=decodes, has_needs=self.custody.has_needs)
 
@@ -368,7 +368,7 @@ async def open_worker(
         is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN or known.total_bytes >= _RESUMED_BYTES_MIN
         plans = None
         if is_large or source.planned:
-            fits = custody.budget.size_of(source.planned) <= custody.budget.memory_bytes
+            fits = custody.budget.size_of(ExpertSet.of(source.planned)) <= custody.budget.memory_bytes
             share = source.planned if source.planned and (fits or maps) else source.share
             plans = PlanFile(settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share)
         earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
@@ -425,7 +425,7 @@ async def open_worker(
         if shares_layers:
             worker.images = ImageSharing(network, vision, worker.rates, source.source.layout, sends=passes_on)
         network.pacer.should_yield = worker.should_delay
-        network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs
+        network.pacer.is_needed = lambda experts: bool(experts & custody.needs.experts)
         yield worker
 
 

@@ -38,7 +38,7 @@ from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSe
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.mesh.switching.records import EXPERTS_MAX, Ledger
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 """Raise this with every change of a message. Nodes with another version are refused, and nothing is negotiated."""
 
 CALL_ROWS_MAX = 8192
@@ -283,6 +283,9 @@ class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):
     """``forgotten`` means that a sequence's KV cache is gone and must be prefilled again."""
 
 
+EXPERTS_PER_CHUNK_MAX = 256
+
+
 class Unit(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the manifest, a small file, the trunk, an expert, the vision encoder or the MTP layer."""
 
@@ -301,6 +304,8 @@ class UnitRequest(CallMessage, frozen=True, tag="want"):
     length: Annotated[int, Meta(ge=1, le=CHUNK_BYTES)]
     model: Digest | None = None
     """The model that the mesh is preparing to switch to. Absent for the model that it serves."""
+    more: Annotated[tuple[ExpertIndex, ...], Meta(max_length=EXPERTS_PER_CHUNK_MAX)] = ()
+    """Further experts of the same layer, if the unit is an expert and all fit into one chunk. They follow it there."""
 
 
 class UnitChunk(CallMessage, frozen=True, tag="chunk"):

@@ -24,6 +24,7 @@ from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError
+from meshmoe.core.expert_sets import ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
 from meshmoe.core.token import decode_token
@@ -84,7 +85,7 @@ def machines(data: bytes) -> None:
             gossip.handle(received, 1.0)
             gossip.view.holder_digest()
         elif isinstance(message, CUSTODY_MESSAGES):
-            custody().handle(received, 1.0)
+            custody().handle([received], 1.0)
         elif isinstance(message, MemberListNews):
             with contextlib.suppress(SecretStaleError):
                 MemberList(MemberListState(new_secret())).merge(message)
@@ -129,7 +130,7 @@ def _planner() -> Planner:
 
 
 def custody() -> CustodyMachine:
-    sizes = {ExpertId(layer, index): 1000 for layer in range(2) for index in range(4)}
+    sizes = ExpertSizes({ExpertId(layer, index): 1000 for layer in range(2) for index in range(4)})
     return CustodyMachine(CUSTODY, NodeRun(ME, 9), "a" * 40, sizes, 8000, None, 0.0)
 
 
@@ -139,7 +140,7 @@ def gossip(data: bytes) -> None:
         return
     keys = ("node", "load", "links", "agreement", "holdings/3", "claims/3", "demand/3", "later/1", "")
     value = news.unpack(keys[data[0] % len(keys)], data[1:])
-    for name in ("indices", "epoch_of", "rates_per_s"):
+    for name in ("indices", "rates_per_s"):
         if hasattr(value, name):
             getattr(value, name)()
 

@@ -19,7 +19,7 @@ def model(tmp_path):
 
 
 def custody(node):
-    return set(node.worker.custody.machine.context.book.standing())
+    return set(node.worker.custody.machine.custody)
 
 
 @pytest.mark.slow

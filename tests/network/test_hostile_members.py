@@ -12,7 +12,7 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links
+from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, pack_bitmap
 from meshmoe.sharing.remote.server import CallLimiter
 from meshmoe.transport.codec import TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows, Unit, UnitRequest
@@ -201,7 +201,7 @@ def test_gossip_about_experts_that_the_model_does_not_have(tmp_path, model, add)
             for layer, index in ((999, 5), (0, 60_000), (3, 0), (0, 31)):
                 bad.network.gossip.publish(
                     Holdings.of(layer, [index]),
-                    Claims.of(layer, {index: 7}),
+                    Claims.of(layer, [pack_bitmap([index])] * 3),
                     Demand.of(layer, [1000.0] * min(index + 1, 8000)),
                 )
             bad.network.gossip.publish(Links([Link("nobody", 1, 1 << 40), Link("victim", 0, 0)]))

@@ -119,9 +119,9 @@ class TestMesh:
             while True:
                 digests = {node.network.gossip.view.holder_digest() for node in nodes}
                 drivers = [node.worker.custody for node in nodes]
-                kept = {expert for driver in drivers for expert in driver.machine.context.book.standing()}
+                kept = {expert for driver in drivers for expert in driver.machine.custody}
                 held = kept.issuperset(nodes[0].worker.model.experts)
-                moving = any(driver.machine.intakes or driver.moves for driver in drivers)
+                moving = any(driver.machine.intakes or driver.machine.moves for driver in drivers)
                 ready = all(node.status().serving.ready for node in nodes)
                 if ready and held and not moving and len(digests) == 1:
                     return

@@ -36,7 +36,7 @@ def test_both_nodes_go_on_and_fetch_nothing_again(stored: Path) -> None:
             def asked(parcel: Parcel, decoded: Decoded) -> None:
                 unit = decoded.message.unit
                 assert unit.kind == "expert", "all else is there"
-                fetched.add(ExpertId(unit.layer, unit.index))
+                fetched.update(ExpertId(unit.layer, index) for index in (unit.index, *decoded.message.more))
                 serve(parcel, decoded)
 
             a.network.messenger._handlers[UnitRequest] = asked

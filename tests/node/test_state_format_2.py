@@ -11,7 +11,7 @@ from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.native.packed_format import origin_of
 from meshmoe.sharing.drivers.custody.driver import CustodyFile
-from tests.model.store.stores import map_small_experts
+from tests.model.store.stores import map_small_experts, watch_received
 from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 
@@ -47,9 +47,7 @@ def test_packed_experts_are_kept_and_get_their_origin(tmp_path: Path, monkeypatc
     kept = PartialStore.open(directory).stored_experts()
     assert len(files) == len(kept) > 0
     assert not any(map(origin_of, files))
-    fetched = []
-    begin = PartialStore.begin
-    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit) or begin(store, unit))
+    fetched = watch_received(monkeypatch)
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
@@ -72,9 +70,7 @@ def test_packed_experts_with_digests_are_kept_and_give_the_recorded_tokens(tmp_p
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     kept = PartialStore.open(directory).stored_experts()
     assert kept and all(map(origin_of, directory.glob("experts/*")))
-    fetched = []
-    begin = PartialStore.begin
-    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit) or begin(store, unit))
+    fetched = watch_received(monkeypatch)
 
     async def main() -> list[int]:
         async with open_test_mesh(tmp_path) as mesh:

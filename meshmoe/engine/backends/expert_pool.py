@@ -11,7 +11,7 @@ machine's RAM. The operating system then pages experts in on demand.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from ctypes import addressof
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from meshmoe.core.errors import CapacityError, PeerError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import expert_form, experts_kind
@@ -41,9 +42,9 @@ class NotResidentError(PeerError):
 
 
 class PoolChange(NamedTuple):
-    """An expert was added (``resident``) or evicted."""
+    """Some experts were added (``resident``) or evicted."""
 
-    expert: ExpertId
+    experts: ExpertSet
     resident: bool
 
 
@@ -107,23 +108,29 @@ class ExpertPool:
         return weights
 
     def add(self, expert: ExpertId, weights: Expert) -> None:
-        """Make an expert resident.
+        """Make an expert resident. Raises as `add_all`."""
+        self.add_all({expert: weights})
+
+    def add_all(self, weights: Mapping[ExpertId, Expert]) -> None:
+        """Make some experts resident, as one change.
 
         Raises:
-            CapacityError: The expert does not fit, or is already resident.
+            CapacityError: They do not fit, or one is already resident. None is added then.
         """
+        size_bytes = sum(one.size_bytes for one in weights.values())
         with self._lock:
-            if expert in self._resident:
-                raise CapacityError(f"expert {expert} is already resident")
-            if weights.size_bytes > self.free_bytes:
+            if twice := weights.keys() & self._resident.keys():
+                raise CapacityError(f"expert {min(twice)} is already resident")
+            if size_bytes > self.free_bytes:
                 raise CapacityError(
-                    f"expert {expert} of {format_size(weights.size_bytes)} does not fit: {format_size(self.free_bytes)}"
-                    f" of {format_size(self.capacity_bytes)} are free; evict others first or give the node more memory"
+                    f"expert {ExpertSet.of(weights)} of {format_size(size_bytes)} does not fit: "
+                    f"{format_size(self.free_bytes)} of {format_size(self.capacity_bytes)} are free; "
+                    "evict others first or give the node more memory"
                 )
-            self._used_bytes += weights.size_bytes
-            self._resident[expert] = weights
-            self.changes += 1
-        self._notify(PoolChange(expert, True))
+            self._used_bytes += size_bytes
+            self._resident.update(weights)
+            self.changes += len(weights)
+        self._notify(weights, resident=True)
 
     def replace(self, expert: ExpertId, weights: Expert) -> None:
         """Exchange an expert's weights for the same ones in another form, unless it has been evicted meanwhile."""
@@ -133,24 +140,24 @@ class ExpertPool:
                 self._resident[expert] = weights
                 self.changes += 1
 
-    def evict(self, expert: ExpertId) -> bool:
-        """Drop an expert, and return whether it was resident. Layers that are using it still finish."""
+    def evict(self, *experts: ExpertId) -> bool:
+        """Drop some experts, and return whether any was resident. Layers that are using them still finish."""
         with self._lock:
-            weights = self._resident.pop(expert, None)
-            if weights is None:
-                return False
-            self._used_bytes -= weights.size_bytes
-            self.changes += 1
-        self._notify(PoolChange(expert, False))
-        return True
+            evicted = {expert: self._resident.pop(expert) for expert in experts if expert in self._resident}
+            self._used_bytes -= sum(weights.size_bytes for weights in evicted.values())
+            self.changes += len(evicted)
+        self._notify(evicted, resident=False)
+        return bool(evicted)
 
     def subscribe(self, listener: Listener) -> None:
         """Call ``listener`` after every change, on the thread that made it, outside the pool's lock."""
         self._listeners.append(listener)
 
-    def _notify(self, change: PoolChange) -> None:
+    def _notify(self, changed: Mapping[ExpertId, Expert], *, resident: bool) -> None:
+        if not changed:
+            return
         for listener in self._listeners:
-            listener(change)
+            listener(PoolChange(ExpertSet.of(changed), resident))
 
 
 class Expert:

@@ -7,13 +7,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.lab.sim.checker import Checker
-from meshmoe.lab.sim.parts import Disk
+from meshmoe.lab.sim.custody import Disk
 from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.world import SimNode, World
-from meshmoe.mesh.custody.context import DEFAULT, planned_slots
+from meshmoe.mesh.custody.context import DEFAULT
 from meshmoe.mesh.custody.events import Planned, Want
+from meshmoe.mesh.custody.guardians import planned_slots
 
 LOOK_S = 0.25
 """The interval between full invariant checks."""
@@ -130,13 +132,13 @@ class Plans:
         return [node for node in living if node.phase == "serving" and node.custody is not None]
 
     def _deal(self, nodes: list[SimNode], to: list[SimNode], *, none: bool) -> None:
-        holders = {} if none else self._plan(nodes)
+        held = {} if none else _by_node(self._plan(nodes))
         self.counts["plans"] += 1
         self._world.note(f"a new plan reaches {', '.join(node.name for node in to) or 'nobody'}")
         for node in to:
             assert node.custody is not None
-            node.custody.feed(Planned(holders))
-            node.custody.feed(Want(tuple(expert for expert, named in holders.items() if node.name in named)))
+            node.custody.feed(Planned(held))
+            node.custody.feed(Want(held.get(node.name, NO_EXPERTS)))
 
     def _plan(self, nodes: list[SimNode]) -> dict[ExpertId, tuple[NodeId, ...]]:
         """Choose random owners and copies within the nodes' capacities."""
@@ -246,7 +248,7 @@ class Chaos:
         else:
             for node in world.living():
                 if node.custody is not None:
-                    node.custody.feed(Want(()))
+                    node.custody.feed(Want(NO_EXPERTS))
 
     def restart_all(self) -> None:
         """Restart every node that is down or has left."""
@@ -258,10 +260,10 @@ class Chaos:
         """Have placement request the experts that each guardian is assigned."""
         world = self._world
         capacities = {node.name: node.capacity_bytes for node in world.living()}
-        plan = planned_slots(world.expert_bytes, capacities, DEFAULT.slots, {}).guardians
+        plan = planned_slots(world.sizes, capacities, DEFAULT.slots, {})
         for node in world.living():
             if node.custody is not None:
-                node.custody.feed(Want(tuple(expert for expert, named in plan.items() if node.name in named)))
+                node.custody.feed(Want(plan.of(node.name)))
 
     # -- faults ------------------------------------------------------------
 
@@ -297,14 +299,14 @@ class Chaos:
         self.counts["moves"] += 1
         for node in self._able():
             if node.custody is not None and self._rng.random() < _HEARS:
-                node.custody.feed(Planned(dict(self._moved)))
+                node.custody.feed(Planned(_by_node(self._moved)))
 
     def _want(self) -> None:
         node = self._someone()
         if node is not None and node.custody is not None:
             experts = sorted(self._world.expert_bytes)
             wanted: list[ExpertId] = self._rng.sample(experts, self._rng.randint(0, len(experts) // 2))
-            node.custody.feed(Want(tuple(wanted)))
+            node.custody.feed(Want(ExpertSet.of(wanted)))
 
     def _leave(self) -> None:
         node = self._someone()
@@ -347,9 +349,7 @@ class Chaos:
 
     def _victim(self) -> SimNode | None:
         """Pick a node to crash. Half of the time it is one whose claim is being checked, when a crash matters most."""
-        asked = {
-            peer for node in self._world.living() if node.custody for peer in node.custody.machine.questions.values()
-        }
+        asked = {peer for node in self._world.living() if node.custody for peer in node.custody.machine.asked}
         asked_able = [node for node in self._able() if node.name in asked]
         return self._rng.choice(asked_able) if asked_able and self._rng.random() < 0.5 else self._someone()
 
@@ -366,3 +366,9 @@ class Chaos:
         for name, node in list(self._world.left.items()):
             self.down[name] = node.disk
             del self._world.left[name]
+
+
+def _by_node(holders: dict[ExpertId, tuple[NodeId, ...]]) -> dict[NodeId, ExpertSet]:
+    """Return each node's experts, given each expert's nodes."""
+    nodes = sorted({node for named in holders.values() for node in named})
+    return {node: ExpertSet.of(expert for expert, named in holders.items() if node in named) for node in nodes}

@@ -7,16 +7,17 @@ can crash without breaking S1's assumption. Experts affected by crashes beyond t
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertMap, ExpertSet, union
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
 from meshmoe.lab.sim.world import SimNode, Watcher, World
 from meshmoe.mesh.custody.context import DEFAULT
-from meshmoe.mesh.custody.events import Adopted, CustodyEffect, Drop, LoadUnit, PublishClaims
-from meshmoe.mesh.custody.messages import ClaimAnswers
-from meshmoe.mesh.custody.rule import Claim, claim_of
+from meshmoe.mesh.custody.events import Adopted, CustodyEffect, Drop, Intake, PublishClaims
+from meshmoe.mesh.custody.messages import ClaimAnswer
+from meshmoe.mesh.custody.rule import SLOTS_MAX, claim_of
+from meshmoe.mesh.custody.stamps import stamps_in
 from meshmoe.mesh.gossip.messages import GossipDelta, GossipPush
 from meshmoe.mesh.membership.events import MemberDead, MemberLeft, MemberSuspect, Send
 
@@ -42,12 +43,14 @@ class Checker(Watcher):
         """How often each node has become custodian of an expert."""
         self._world = world
         self._looks = 0
-        self._kept: set[ExpertId] = set()
+        self._kept = NO_EXPERTS
         """Experts that have had a custodian, and must have one from then on."""
-        self._hit_s: dict[ExpertId, float] = {}
-        self._forgiven_until_s: dict[ExpertId, float] = {}
-        self._epochs: dict[tuple[NodeId, int, ExpertId, int], int] = {}
-        self._seen: dict[tuple[NodeId, int], dict[ExpertId, tuple[Claim, ...]]] = {}
+        self._hit_s = ExpertMap[float]()
+        self._forgiven_until_s = ExpertMap[float]()
+        self._epochs = defaultdict[tuple[NodeId, int, int], ExpertMap[int]](ExpertMap)
+        """The last published epochs, by node, disk and slot."""
+        self._seen = defaultdict[tuple[NodeId, int, int], ExpertMap[int]](ExpertMap)
+        """The epochs that were last found in the records, by node, generation and slot."""
         self._written: dict[tuple[str, int, str, int], bytes | None] = {}
         self._farewells: set[tuple[NodeId, int]] = set()
 
@@ -57,33 +60,28 @@ class Checker(Watcher):
         """Check a custody effect before it is carried out."""
         assert node.custody is not None
         resident = node.custody.resident
+        everything = self._world.sizes.experts
         match effect:
-            case Send(message=ClaimAnswers(answers=answers)):
-                for answer in answers:
-                    if answer.epoch is not None and ExpertId(answer.layer, answer.index) not in resident:
-                        raise InvariantError(f"S2: {node.name} confirms {answer.layer}/{answer.index} without weights")
+            case Send(message=ClaimAnswer(claims=claims)):
+                if absent := union(experts for _, experts in stamps_in(claims, everything)) - resident:
+                    raise InvariantError(f"S2: {node.name} confirms {absent} without weights")
             case PublishClaims(claims=claims):
-                for value in claims:
-                    for index, stamp in value.epoch_of().items():
-                        slot, claim = claim_of(stamp, node.name, node.generation)
-                        self._told(node, ExpertId(value.layer, index), slot, claim.epoch)
-            case Drop(expert=expert):
-                if expert in node.custody.machine.custody:
-                    raise InvariantError(f"S1: {node.name} drops {expert}, which it has promised")
-            case Adopted():
-                self.adopted[node.name] += 1
-            case LoadUnit(expert=expert):
-                if expert in node.custody.memory:
-                    raise InvariantError(f"S3: {node.name} loads {expert} twice")
-
-    def _told(self, node: SimNode, expert: ExpertId, slot: int, epoch: int) -> None:
-        assert node.custody is not None
-        if expert not in node.custody.resident:
-            raise InvariantError(f"S2: {node.name} publishes a claim on {expert} without weights")
-        key = (node.name, node.disk.serial, expert, slot)
-        if epoch < self._epochs.get(key, 0):
-            raise InvariantError(f"S4: {node.name} claims {expert} with epoch {epoch} after {self._epochs[key]}")
-        self._epochs[key] = epoch
+                for stamp, experts in stamps_in(claims, everything):
+                    slot, claim = claim_of(stamp, node.name, node.generation)
+                    if absent := experts - resident:
+                        raise InvariantError(f"S2: {node.name} publishes a claim on {absent} without weights")
+                    if fallen := _raise(self._epochs[node.name, node.disk.serial, slot], experts, claim.epoch):
+                        raise InvariantError(
+                            f"S4: {node.name} claims {fallen} with epoch {claim.epoch}, after a higher"
+                        )
+            case Drop(experts=experts):
+                if promised := experts & node.custody.machine.custody:
+                    raise InvariantError(f"S1: {node.name} drops {promised}, which it has promised")
+            case Adopted(experts=experts):
+                self.adopted[node.name] += len(experts)
+            case Intake(experts=experts):
+                if twice := experts & node.custody.memory:
+                    raise InvariantError(f"S3: {node.name} loads {twice} twice")
 
     def news(self, node: SimNode, effect: object) -> None:
         """Check a membership change that a node reports."""
@@ -107,11 +105,10 @@ class Checker(Watcher):
         """Fail: a node is giving up its name to a newer generation, which cannot exist in the simulation."""
         raise InvariantError(f"membership: {node.name} is told to yield to a newer generation, but there is none")
 
-    def has_ended(self, node: SimNode, custody: set[ExpertId]) -> None:
+    def has_ended(self, node: SimNode, custody: ExpertSet) -> None:
         """Record that a custodian crashed or left. Experts that it reported as not handed over lose their guarantee."""
-        for expert in custody:
-            self._hit_s[expert] = self._world.clock.now
-        self._kept -= {expert for expert, _ in node.kept} - self._covered()
+        self._hit_s.put(custody, self._world.clock.now)
+        self._kept -= ExpertSet.of(expert for expert, _ in node.kept) - self._covered()
         self.coverage()
 
     # -- state ------------------------------------------------------------
@@ -133,48 +130,40 @@ class Checker(Watcher):
                 self._keep(node.custody.machine.custody)
         self.coverage()
 
-    def _keep(self, experts: Iterable[ExpertId]) -> None:
-        now = self._world.clock.now
-        self._kept |= {expert for expert in experts if now > self._forgiven_until_s.get(expert, -1.0)}
+    def _keep(self, experts: ExpertSet) -> None:
+        self._kept |= experts - _from_on(self._forgiven_until_s, self._world.clock.now)
 
     def _memory(self, node: SimNode) -> None:
         assert node.custody is not None
-        used_bytes = sum(self._world.expert_bytes[expert] for expert in node.custody.memory)
+        used_bytes = self._world.sizes.bytes_of(node.custody.memory)
         if max(used_bytes, node.custody.machine.context.memory.taken_bytes) > node.limit_bytes:
             raise InvariantError(f"S3: {node.name} uses {used_bytes} of {node.limit_bytes} bytes")
 
     def _claims_seen(self, node: SimNode) -> None:
         assert node.custody is not None
-        before = self._seen.setdefault((node.name, node.generation), {})
-        for expert in self._world.expert_bytes:
-            seen = node.custody.machine.context.book[expert].seen
-            if any(now < then for now, then in zip(seen, before.get(expert, seen), strict=True)):
-                raise InvariantError(f"S4: {node.name} has forgotten a claim on {expert}")
-            before[expert] = seen
+        for record, experts in node.custody.machine.context.book.records(self._world.sizes.experts):
+            for slot, seen in enumerate(record.seen):
+                if fallen := _raise(self._seen[node.name, node.generation, slot], experts, seen.epoch):
+                    raise InvariantError(f"S4: {node.name} has forgotten a claim on {fallen}")
 
     def coverage(self) -> None:
         """S1, for every expert that ever had a custodian."""
         missing = self._kept - self._covered()
         if missing:
-            raise InvariantError(f"S1: no living custodian of {', '.join(map(str, sorted(missing)))}")
+            raise InvariantError(f"S1: no living custodian of {missing}")
 
-    def _covered(self) -> set[ExpertId]:
-        covered: set[ExpertId] = set()
-        for node in self._world.living():
-            if node.custody is not None:
-                covered |= node.custody.custody().keys()
-        return covered
+    def _covered(self) -> ExpertSet:
+        return union(node.custody.custody() for node in self._world.living() if node.custody is not None)
 
     # -- permitted faults ------------------------------------------------------------
 
-    def forgive(self, experts: Iterable[ExpertId]) -> None:
+    def forgive(self, experts: ExpertSet) -> None:
         """Exempt experts from S1, because their custodian crashes beyond what the mesh guarantees to survive.
 
         They need not have a custodian, nor keep their current one, until replies from the dead node have expired.
         """
-        for expert in experts:
-            self._kept.discard(expert)
-            self._forgiven_until_s[expert] = self._world.clock.now + _WINDOW_S
+        self._kept -= experts
+        self._forgiven_until_s.put(experts, self._world.clock.now + _WINDOW_S)
 
     def says_farewell(self, node: SimNode) -> None:
         """Record that a node has begun to announce its departure."""
@@ -184,18 +173,32 @@ class Checker(Watcher):
         """Whether every expert of the victim keeps a custodian by the custody rule."""
         if victim.custody is None:
             return True
+        own = victim.custody.machine
+        if own.custody & _from_on(self._hit_s, self._world.clock.now - _WINDOW_S):
+            return False
         living = [node.custody.machine for node in self._world.living() if node.custody is not None]
-        others = [machine for machine in living if machine is not victim.custody.machine]
-        for expert, slot in victim.custody.machine.custody.items():
-            if self._world.clock.now - self._hit_s.get(expert, -1e9) <= _WINDOW_S:
+        books = [machine.context.book for machine in living if machine is not own]
+        for slot in range(SLOTS_MAX):
+            elsewhere = union(book.standing - book.in_slot(slot) for book in books)
+            if own.context.book.in_slot(slot) - elsewhere:
                 return False
-            slots = {machine.custody[expert] for machine in others if expert in machine.custody}
-            if not slots - {slot}:
+        for machine in living:
+            book = machine.context.book
+            # Where only one slot is wanted, surviving a crash is not guaranteed.
+            single = union(experts - book.in_slot(ask.slot) for ask, experts in book.asks.groups())
+            if own.custody & (single | (book.standing - machine.context.doubled)):
                 return False
-            for machine in living:
-                record = machine.context.book[expert]
-                if record.claim is not None and (
-                    machine.context.slots(expert) == 1 or (record.ask is not None and record.ask.slot != record.slot)
-                ):
-                    return False  # only one slot is wanted, so surviving a crash is not guaranteed
         return True
+
+
+def _raise(epochs: ExpertMap[int], experts: ExpertSet, epoch: int) -> ExpertSet:
+    """Record the epoch of some experts, and return those whose earlier one was higher."""
+    fallen = union(some for earlier, some in epochs.groups(experts) if earlier > epoch)
+    epochs.put(experts, epoch)
+    return fallen
+
+
+def _from_on(times_s: ExpertMap[float], first_s: float) -> ExpertSet:
+    """Forget the experts whose time is before this one, and return the others."""
+    times_s.remove(union(experts for at_s, experts in times_s.groups() if at_s < first_s))
+    return times_s.experts

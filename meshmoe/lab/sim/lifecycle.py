@@ -12,10 +12,11 @@ from random import Random
 
 import numpy as np
 
+from meshmoe.core.expert_sets import union
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.sim.checker import Checker, InvariantError
+from meshmoe.lab.sim.custody import Disk
 from meshmoe.lab.sim.firewalls import draw_firewalls
-from meshmoe.lab.sim.parts import Disk
 from meshmoe.lab.sim.seed import LOG_LINES, Outcome, custody_problem
 from meshmoe.lab.sim.serving import ServingWorld, Truth
 from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
@@ -116,9 +117,9 @@ class Household:
         nodes = self.world.serving().values()
         if planning := [node.name for node in nodes if node.placement is None or not node.placement.planner.quiet]:
             return f"plans: {planning[0]} is still looking for a better one"
-        resident = set().union(*(node.custody.resident for node in nodes if node.custody))
-        if lacking := self.world.expert_bytes.keys() - resident:
-            return f"no node holds expert {min(lacking)}"
+        resident = union(node.custody.resident for node in nodes if node.custody)
+        if lacking := self.world.sizes.experts - resident:
+            return f"no node holds expert {lacking.lowest()}"
         loading = [node.name for node in nodes if node.custody and node.custody.machine.intakes]
         return f"{loading[0]} is still loading experts" if loading else None
 

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import gc
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, union
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.lab.sim.chaos import Chaos, FaultRates, Plans, draw_rates
 from meshmoe.lab.sim.checker import Checker, InvariantError
 from meshmoe.lab.sim.firewalls import draw_firewalls
 from meshmoe.lab.sim.world import Machine, World
 from meshmoe.mesh.custody.machine import CustodyMachine
-from meshmoe.mesh.custody.rule import CustodyRule
+from meshmoe.mesh.custody.rule import SLOTS_MAX, CustodyRule
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.membership.messages import MemberState
 
@@ -214,69 +215,69 @@ def _gossip_problem(world: World) -> str | None:
 
 def custody_problem(world: World) -> str | None:
     """L2: each expert has one custodian per slot, as capacity allows. Nodes hold their plans and nothing more."""
-    machines = {}
+    parts = {}
     for node in world.living():
         if node.custody is None:
             return f"custody: {node.name} has not joined"
-        machine = machines[node.name] = node.custody.machine
+        parts[node.name] = node.custody
+        machine = node.custody.machine
         if node.phase in ("leaving", "parting"):
             return f"L2: {node.name} does not finish leaving"
-        if machine.intakes or machine.questions:
+        if machine.intakes or machine.asked:
             return f"L2: {node.name} has intakes or questions that do not end"
-        late = [each for each in machine.to_take_over if _can_hold(world, machine, each)]
-        if late:
-            return f"L2: {node.name} is to take over {min(late)}, and has not yet"
-        wants = node.placement.wants if node.placement is not None else frozenset[ExpertId]()
-        lacks = wants.difference(machine.resident, node.custody.lost)
-        if any(world.expert_bytes[expert] <= machine.context.memory.free_bytes for expert in lacks):
-            return f"plans: {node.name} is to hold {min(lacks)}, has room, and does not load it"
-    for expert in world.expert_bytes:
-        problem = _expert_problem(world, expert, machines.values())
-        if problem is not None:
-            return problem
+        if late := machine.to_take_over & (machine.resident | _fitting(machine)):
+            return f"L2: {node.name} is to take over {late.lowest()}, and has not yet"
+        wants = node.placement.wants if node.placement is not None else NO_EXPERTS
+        if lacking := (wants - machine.resident - node.custody.lost) & _fitting(machine):
+            return f"plans: {node.name} is to hold {lacking.lowest()}, has room, and does not load it"
+    available = union(part.resident | part.disk.stored for part in parts.values())
+    for name, part in parts.items():
+        if unreported := world.sizes.experts - available - part.lost:
+            return f"custody: {unreported.lowest()} is permanently lost, and {name} does not report it"
+    if problem := _slot_problem(world, available, [part.machine for part in parts.values()]):
+        return problem
+    for name, part in parts.items():
+        if unwanted := part.resident - part.machine.custody - part.machine.context.wants:
+            return f"L2: {name} keeps {unwanted.lowest()}, which nobody wants"
     return None
 
 
-def _can_hold(world: World, machine: CustodyMachine, expert: ExpertId) -> bool:
-    return machine.context.book[expert].resident or world.expert_bytes[expert] <= machine.context.memory.free_bytes
+def _fitting(machine: CustodyMachine) -> ExpertSet:
+    """Return the experts of which any one fits into a node's free memory."""
+    sizes = machine.context.sizes
+    return sizes.experts - sizes.larger_than(machine.context.memory.free_bytes)
 
 
-def _expert_problem(world: World, expert: ExpertId, machines: Iterable[CustodyMachine]) -> str | None:
-    living = world.living()
-    if not any(node.custody and (expert in node.custody.resident or node.disk.has(expert)) for node in living):
-        silent = [node.name for node in living if node.custody and expert not in node.custody.lost]
-        return f"custody: {expert} is permanently lost, and {silent} do not report it" if silent else None
-    slots = sorted(machine.custody[expert] for machine in machines if expert in machine.custody)
-    wanted = {machine.context.slots(expert) for machine in machines}
-    if len(wanted) != 1:
-        return f"custody: views of {expert} differ: {sorted(wanted)} slots are wanted"
-    if len(set(slots)) != len(slots):
-        return f"L2: {expert} has several custodians in one slot: {slots}"
-    if len(slots) < min(wanted) and _has_room(world, expert, machines):
-        return f"L2: {expert} has custodians in slots {slots}, {min(wanted)} are wanted, and there is room"
-    if len(slots) > min(wanted):
-        return f"L2: {expert} has custodians in slots {slots}, {min(wanted)} are wanted"
-    for node in living:
-        assert node.custody is not None
-        machine = node.custody.machine
-        if expert in node.custody.resident and expert not in machine.custody and expert not in machine.context.wants:
-            return f"L2: {node.name} keeps {expert}, which nobody wants"
+def _slot_problem(world: World, experts: ExpertSet, machines: Sequence[CustodyMachine]) -> str | None:
+    """Check that each of some experts has one custodian in each wanted slot, where there is memory."""
+    doubled = experts & union(machine.context.doubled for machine in machines)
+    filled = [NO_EXPERTS] * SLOTS_MAX
+    for machine in machines:
+        if differing := doubled - machine.context.doubled:
+            return f"custody: views differ on how many slots {differing.lowest()} should have"
+        for slot in range(SLOTS_MAX):
+            claimed = machine.context.book.in_slot(slot)
+            if twice := filled[slot] & claimed:
+                return f"L2: {twice.lowest()} has several custodians in slot {slot}"
+            filled[slot] |= claimed
+    both = filled[0] & filled[1]
+    if short := ((experts - filled[0] - filled[1]) | (doubled - both)) & _with_room(world, machines):
+        return f"L2: {short.lowest()} has fewer custodians than are wanted, and there is room"
+    if surplus := both - doubled:
+        return f"L2: {surplus.lowest()} has two custodians, and one is wanted"
     return None
 
 
-def _has_room(world: World, expert: ExpertId, machines: Iterable[CustodyMachine]) -> bool:
-    """Return whether some node that lacks this expert has memory for it, or can free some.
+def _with_room(world: World, machines: Sequence[CustodyMachine]) -> ExpertSet:
+    """Return the experts for which some node that lacks them has memory, or can free some.
 
     Equally sized experts can always be moved until they fit, if the mesh can hold every expert once. Experts of
     different sizes may not fit into the gaps that others leave, and custody is not required to repack them.
     """
-    size_bytes = world.expert_bytes[expert]
-    same_size = len(set(world.expert_bytes.values())) == 1
-    return any(
-        (same_size and not machine.missing_bytes)
-        or (expert not in machine.custody and machine.context.memory.free_bytes >= size_bytes)
-        for machine in machines
-    )
+    is_one_size = len(world.sizes.groups(world.sizes.experts)) == 1
+    if is_one_size and not all(machine.missing_bytes for machine in machines):
+        return world.sizes.experts
+    return union(_fitting(machine) - machine.custody for machine in machines)
 
 
 def _lasting(view: NodeView) -> NodeView:

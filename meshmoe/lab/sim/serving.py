@@ -17,15 +17,16 @@ from random import Random
 import numpy as np
 from msgspec.structs import replace
 
+from meshmoe.core.expert_sets import ExpertSet, ExpertSizes, union
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.lab.sim import world as protocols
+from meshmoe.lab.sim.custody import Disk, Piece
 from meshmoe.lab.sim.drivers import Drivers
-from meshmoe.lab.sim.parts import Disk, PlannerPart
+from meshmoe.lab.sim.parts import PlannerPart
 from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.world import SimNode, World
 from meshmoe.mesh.custody.budget import CustodyInputs
-from meshmoe.mesh.custody.events import PieceArrived, PieceFailed, RequestPiece
 from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
 from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
@@ -33,7 +34,6 @@ from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.planner import Follow
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.slowdown import Slowdown
-from meshmoe.network.transfers.transfer import PIECE_TIMEOUT_S
 from meshmoe.sharing.weights.unit_server import Readers
 
 _LINK: Link = 0.1e-3, 4e6
@@ -102,6 +102,7 @@ class ServingWorld(World):
         """Set the model that nodes serve from their next start on. None may be running."""
         self.model = model
         self.expert_bytes = {ExpertId(*place): int(size) for place, size in np.ndenumerate(model.expert_bytes)}
+        self.sizes = ExpertSizes(self.expert_bytes)
         self.last_plans.clear()
         self._popularity = np.random.default_rng(self.rng.getrandbits(32)).normal(0, 0.7, model.expert_bytes.shape)
 
@@ -154,7 +155,7 @@ class ServingNode(SimNode):
         self._readers = Readers()
         self._source_readers: dict[NodeId, int] = {}
         self._pace = Pace()
-        self._turns: dict[RequestPiece, float] = {}
+        self._turns: dict[Piece, float] = {}
         """The paced pieces that are under way, and when they began."""
         self._speed = 0.0
         """The best measured speed so far, relative to the true one; 0 until it is measured."""
@@ -239,7 +240,7 @@ class ServingNode(SimNode):
     def _take_plans(self, planned: Follow) -> None:
         assert self.custody is not None and self._inputs is not None
         self.custody.is_held = False
-        self._inputs.take_plans(planned.wants, planned.holders)
+        self._inputs.take_plans(planned.held)
 
     def custody_handled(self) -> None:
         """See `SimNode.custody_handled`."""
@@ -256,7 +257,7 @@ class ServingNode(SimNode):
             return
         self.process.after(1.0, self._step)
         assert self.custody is not None and self._inputs is not None
-        self._inputs.keep_current(self.custody.resident, self.process.now_s)
+        self._inputs.keep_current(self.process.now_s)
         self._measure()
         self._plan()
         if self.world.truth.is_wired:
@@ -295,8 +296,8 @@ class ServingNode(SimNode):
             rates = count_calls(world.model, self.use.calls) * rows_per_s / len(self.use.calls)
             self.mesh.publish(*(Demand.of(layer, own.tolist()) for layer, own in enumerate(rates)))
         self.grouping.update_routes()
-        resident = set().union(*(node.custody.resident for node in world.serving().values() if node.custody))
-        lacking = [expert for expert in world.expert_bytes if expert not in resident][: world.model.top_k]
+        resident = union(node.custody.resident for node in world.serving().values() if node.custody)
+        lacking = (world.sizes.experts - resident).first(world.model.top_k)
         if lacking and world.counts["complete"]:
             world.stalled_s += 1.0
             self._inputs.take_needs(lacking, self.process.now_s)
@@ -317,47 +318,49 @@ class ServingNode(SimNode):
 
     # -- pacing ------------------------------------------------------------------------------------------------------
 
-    def should_delay(self, expert: ExpertId) -> bool:
-        """Return whether an expert must yield to this node's decode steps."""
-        arriving = None if self.custody and expert in self.custody.resident else expert
+    def should_delay(self, experts: ExpertSet) -> bool:
+        """Return whether a batch of experts must yield to this node's decode steps."""
+        arriving = None if self.custody and experts <= self.custody.resident else experts.lowest()
         has_needs = self._inputs is not None and self._inputs.has_needs
         return self.observer.should_delay(arriving, decodes=self.decodes, has_needs=has_needs)
 
-    def _share(self, request: RequestPiece) -> float:
+    def _share(self, piece: Piece) -> float:
         assert self._inputs is not None
-        is_needed = request.expert in self._inputs.needs
-        readers = self._source_readers.get(request.peer, 0)
-        return weights_share(is_needed=is_needed, decodes=self.should_delay(request.expert), source_readers=readers)
+        experts = piece.intake.experts
+        is_needed = bool(experts & self._inputs.needs.experts)
+        readers = self._source_readers.get(piece.peer, 0)
+        return weights_share(is_needed=is_needed, decodes=self.should_delay(experts), source_readers=readers)
 
-    def serve(self, asker: SimNode, request: RequestPiece) -> None:
+    def serve(self, asker: SimNode, piece: Piece) -> None:
         """See `SimNode.serve`. The piece tells its receiver whether to yield."""
         assert isinstance(asker, ServingNode)
-        yields = self.should_delay(request.expert)
+        yields = self.should_delay(piece.intake.experts)
         asker._source_readers[self.name] = self._readers.count(asker.name, self.process.now_s, yields=yields)
-        super().serve(asker, request)
+        super().serve(asker, piece)
 
-    def request(self, request: RequestPiece) -> None:
-        """Ask a peer for a piece of a unit, once the pace allows it."""
+    def request(self, piece: Piece) -> None:
+        """Ask a peer for a piece of weights, once the pace allows it."""
+        assert self.custody is not None
+        if not self.custody.is_awaited(piece):
+            self._pace.leave(piece)
+            return
         now_s = self.world.clock.now
-        share = partial(self._share, request)
-        if wait_s := self._pace.wait_s(request, share, now_s):
-            self.process.after(min(RECHECK_S, wait_s) + 1e-6, partial(self.request, request))
+        share = partial(self._share, piece)
+        if wait_s := self._pace.wait_s(piece, share, now_s):
+            self.process.after(min(RECHECK_S, wait_s) + 1e-6, partial(self.request, piece))
             return
         if share() < 1:
-            self._turns[request] = now_s
+            self._turns[piece] = now_s
             self.world.counts["paced pieces"] += 1
-            self.process.after(PIECE_TIMEOUT_S, partial(self._end_turn, request))
-        super().request(request)
+        super().request(piece)
 
-    def _end_turn(self, request: RequestPiece) -> None:
-        self._turns.pop(request, None)
-        self._pace.leave(request)
-
-    def answered(self, answer: PieceArrived | PieceFailed) -> None:
+    def answered(self, piece: Piece, *, has_arrived: bool) -> None:
         """See `SimNode.answered`."""
-        self.world.received_bytes[self.name] += answer.length if isinstance(answer, PieceArrived) else 0
+        self.world.received_bytes[self.name] += piece.length if has_arrived else 0
         now_s = self.world.clock.now
-        if request := next((one for one in self._turns if one.expert == answer.expert), None):
-            self._pace.record(request.peer, request.length, now_s - self._turns[request], now_s)
-            self._end_turn(request)
-        super().answered(answer)
+        began_s = self._turns.pop(piece, None)
+        if began_s is not None:
+            if has_arrived:
+                self._pace.record(piece.peer, piece.length, now_s - began_s, now_s)
+            self._pace.leave(piece)
+        super().answered(piece, has_arrived=has_arrived)

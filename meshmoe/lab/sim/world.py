@@ -10,35 +10,29 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
 from meshmoe.core.virtual_clock import Clock
+from meshmoe.lab.sim.custody import CustodyPart, Disk, Piece
 from meshmoe.lab.sim.firewalls import Firewalls
-from meshmoe.lab.sim.parts import CustodyPart, Disk, MeshPart, PlannerPart, model_of
+from meshmoe.lab.sim.parts import MeshPart, PlannerPart, model_of
 from meshmoe.lab.sim.process import Network, Process
 from meshmoe.mesh.custody.context import DEFAULT
-from meshmoe.mesh.custody.events import (
-    CustodyEffect,
-    HandOver,
-    HandOverEnded,
-    PieceArrived,
-    PieceFailed,
-    Planned,
-    RequestPiece,
-    ViewChanged,
-    Want,
-)
+from meshmoe.mesh.custody.events import CustodyEffect, HandOver, HandOverEnded, Planned, ViewChanged, Want
 from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.records import decode_state, next_generation
 from meshmoe.mesh.custody.rule import CustodyRule, NodeRun
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, Claims, Load, NodeInfo, Plan
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.membership.events import Farewell, Learned, LocalHealth, Received
 from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.mesh.placement.cost.inputs import Link, OwnUse
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
 from meshmoe.mesh.placement.planner import MessageReceived
 from meshmoe.mesh.placement.view import planner_view_of
+from meshmoe.network.transfers.credit import PIECE_TIMEOUT_S
 
 _MODEL_DIGEST = "5a" * 20
 _HELLO_S = 0.5
@@ -89,10 +83,11 @@ class World:
         self.clock = Clock()
         self.network = Network(self.clock, rng)
         self.expert_bytes = expert_bytes
+        self.sizes = ExpertSizes(expert_bytes)
         self.machines = machines
         self.rule = rule
         self.damage = 0.0
-        """Share of units that are found damaged when they are loaded."""
+        """Share of batches in which an expert is found damaged when they are loaded."""
         self.firewalls: Firewalls | None = None
         """Which node can dial which; None if all can dial each other."""
         self.plans = False
@@ -126,7 +121,7 @@ class World:
 
     def new_disk(self, *, whole_model: bool) -> Disk:
         """An empty disk, or one with the checkpoint."""
-        return Disk(next(self._serials), self.expert_bytes, whole_model=whole_model)
+        return Disk(next(self._serials), self.sizes.experts if whole_model else NO_EXPERTS)
 
     def start(self, name: NodeId, disk: Disk, *, moves: bool = False) -> SimNode:
         """Start or restart a node.
@@ -143,7 +138,7 @@ class World:
         # A node that lost its disk has only its wall clock to make its generation newer than its earlier ones.
         generation = next_generation(state, int((1e6 + self.clock.now + machine.wall_ahead_s) * 1000))
         endpoints = last.endpoints if last is not None and not moves else Endpoints("10.0.0.1", next(self._ports))
-        self.note(f"{name} starts as {generation} with {len(disk.whole_units())} units on disk")
+        self.note(f"{name} starts as {generation} with {len(disk.stored)} experts on disk")
         node = self._new_node(name, generation, endpoints, disk)
         self.nodes[name] = self._listeners[endpoints] = node
         self.left.pop(name, None)
@@ -161,7 +156,7 @@ class World:
     def crash(self, node: SimNode) -> None:
         """SIGKILL."""
         self.last_change_s = self.clock.now
-        custody = set(node.custody.machine.custody) if node.custody is not None else set()
+        custody = node.custody.machine.custody if node.custody is not None else NO_EXPERTS
         self.note(f"{node.name} crashes with {len(custody)} experts in custody")
         node.process.end()
         self.watcher.has_ended(node, custody)
@@ -172,7 +167,7 @@ class World:
         self.last_change_s = self.clock.now
         self.left[node.name] = node
         node.process.end()
-        self.watcher.has_ended(node, set())
+        self.watcher.has_ended(node, NO_EXPERTS)
 
     # -- the network ------------------------------------------------------------
 
@@ -221,23 +216,22 @@ class World:
         else:
             self._cross(member, newcomer.name, deliver)
 
-    def carry_request(self, asker: SimNode, endpoints: Endpoints, request: RequestPiece) -> None:
-        """Bring a request for a piece of a unit."""
+    def carry_request(self, asker: SimNode, endpoints: Endpoints, piece: Piece) -> None:
+        """Bring a request for a piece of weights."""
 
         def deliver() -> None:
             node = self._listeners[endpoints]
-            node.process.run(lambda: node.serve(asker, request))
+            node.process.run(lambda: node.serve(asker, piece))
 
-        self._cross(asker, request.peer, deliver)
+        self._cross(asker, piece.peer, deliver)
 
-    def carry_piece(self, server: SimNode, asker: SimNode, answer: PieceArrived | PieceFailed) -> None:
+    def carry_piece(self, server: SimNode, asker: SimNode, piece: Piece, *, is_available: bool) -> None:
         """Deliver a piece, or the reply that it is unavailable, to the process that requested it."""
 
         def deliver() -> None:
-            asker.process.run(lambda: asker.answered(answer))
+            asker.process.run(lambda: asker.answered(piece, has_arrived=is_available))
 
-        size_bytes = answer.length if isinstance(answer, PieceArrived) else 0
-        self._cross(server, asker.name, deliver, size_bytes)
+        self._cross(server, asker.name, deliver, piece.length if is_available else 0)
 
 
 class Watcher:
@@ -261,7 +255,7 @@ class Watcher:
     def says_farewell(self, node: SimNode) -> None:
         """Called when a node begins to announce its departure."""
 
-    def has_ended(self, node: SimNode, custody: set[ExpertId]) -> None:
+    def has_ended(self, node: SimNode, custody: ExpertSet) -> None:
         """A node has crashed with these in its custody, or has left."""
 
 
@@ -307,6 +301,7 @@ class SimNode:
         """The planner, in worlds where nodes run the real one."""
         self._planned_for: object = None
         self._view_is_news = False
+        self._published_stored = NO_EXPERTS
         self._report()
         self._measure_lag()
 
@@ -386,13 +381,13 @@ class SimNode:
             DEFAULT,
             NodeRun(self.name, self.generation),
             _MODEL_DIGEST,
-            world.expert_bytes,
+            world.sizes,
             self.capacity_bytes,
             None if self.disk.state is None else decode_state(self.disk.state),
             self.process.now_s,
             world.rule,
         )
-        self.custody = CustodyPart(self.process, self, machine, self.disk, world.expert_bytes, world.rng)
+        self.custody = CustodyPart(self.process, self, machine, self.disk, world.rng)
         self.custody.on_handled = self.custody_handled
         if world.plans:
             self.placement = PlannerPart(self.process, self, self.name, self.generation, model_of(world.expert_bytes))
@@ -430,26 +425,23 @@ class SimNode:
         elif isinstance(message, PLAN_MESSAGES) and self.placement is not None:
             self.placement.feed(MessageReceived(sender, message))
 
-    def request(self, request: RequestPiece) -> None:
-        """Ask a peer for a piece of a unit, on the bulk lane."""
-        endpoints = self.connections.get(request.peer)
-        if endpoints is None:
-            assert self.custody is not None
-            self.custody.feed(PieceFailed(request.expert, request.peer))
-        else:
-            self.world.carry_request(self, endpoints, request)
+    def request(self, piece: Piece) -> None:
+        """Ask a peer for a piece of weights, on the bulk lane."""
+        endpoints = self.connections.get(piece.peer)
+        self.process.after(
+            0.0 if endpoints is None else PIECE_TIMEOUT_S, partial(self.answered, piece, has_arrived=False)
+        )
+        if endpoints is not None:
+            self.world.carry_request(self, endpoints, piece)
 
-    def serve(self, asker: SimNode, request: RequestPiece) -> None:
+    def serve(self, asker: SimNode, piece: Piece) -> None:
         """A peer asks for a piece."""
-        answer: PieceArrived | PieceFailed = PieceFailed(request.expert, self.name)
-        if self.disk.has(request.expert):
-            answer = PieceArrived(request.expert, self.name, request.offset, request.length)
-        self.world.carry_piece(self, asker, answer)
+        self.world.carry_piece(self, asker, piece, is_available=piece.intake.experts <= self.disk.stored)
 
-    def answered(self, answer: PieceArrived | PieceFailed) -> None:
-        """A requested piece has arrived or failed."""
-        if self.custody is not None:
-            self.custody.answered(answer)
+    def answered(self, piece: Piece, *, has_arrived: bool) -> None:
+        """A requested piece has arrived or failed. Only the first outcome counts."""
+        if self.custody is not None and self.custody.is_awaited(piece):
+            self.custody.answered(piece, has_arrived=has_arrived)
 
     def custody_handled(self) -> None:
         """Custody has handled a batch of events, and may have reserved memory."""
@@ -467,7 +459,7 @@ class SimNode:
         self.world.watcher.custody_changed(self)
 
     def is_damaged(self) -> bool:
-        """Whether the unit that is now verified has a wrong digest."""
+        """Whether the expert that is now verified has a wrong digest."""
         return self.world.rng.random() < self.world.damage
 
     # -- publishing ------------------------------------------------------------
@@ -506,9 +498,8 @@ class SimNode:
             "sim",
             _MODEL_DIGEST,
             self.capacity_bytes,
-            stores_model=len(self.disk.whole_units()) == len(self.world.expert_bytes),
+            stores_model=self.disk.stored == self.world.sizes.experts,
             spans=True,
-            stranded=self.custody.machine.stranded if self.custody is not None else (),
         )
 
     def _report(self) -> None:
@@ -516,6 +507,9 @@ class SimNode:
         if self.phase != "gone":
             self._publish_info()
             self.publish_memory()
+            if self.disk.stored != self._published_stored:
+                self._published_stored = self.disk.stored
+                self.mesh.publish(Stored(self.disk.stored.bitmaps()))
             if self.world.firewalls is not None:
                 self.mesh.publish(self.world.firewalls.reach_of(self, self.world.nodes))
             self.process.after(REPORT_S, self._report)

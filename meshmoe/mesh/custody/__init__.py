@@ -1,10 +1,10 @@
 """Custody guarantees that no expert is lost: for each one, some nodes promise to keep it. A state machine without I/O.
 
-`CustodyMachine` (`machine`) takes events and the time, and returns effects (`events`). After each event, the
-`custodian` reviews every expert that may be affected, and decides whether to claim it, to fetch it (`intake`), or to
-query another custodian and release it. The `context` indexes what the other nodes gossip and assigns each expert's
-guardians, the nodes that should have custody of it. This node's own claims and memory budget are in `records`. Only
-`rule` decides when a claim may be released.
+`CustodyMachine` (`machine`) takes events and the time, and returns effects (`events`). After any change, the
+`custodian` reviews all experts at once, as sets. It decides which to claim (`vacancies`), to fetch (`intake`) and to
+drop, and which other custodians to query so as to release them (`questions`). The `survey` has what the other nodes
+gossip, and `guardians` names the nodes that should have custody of each expert. This node's own claims are in
+`records`, and its budget in `memory`. Only `rule` decides when a claim may be released.
 
 The rule does not guarantee progress, which depends on these policies:
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertMap, ExpertSet, ExpertSizes
+from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.events import CustodyEvent, Need, Planned, SetCapacity, Want
 from meshmoe.mesh.custody.machine import CustodyMachine
-from meshmoe.mesh.custody.records import Memory
+from meshmoe.mesh.custody.memory import Memory
 
 _NEED_S = 30.0
 """How long an expert that a request had to wait for is kept without a plan. By then its holder is back or dead."""
@@ -23,9 +25,9 @@ class ExpertBudget:
         memory_bytes: The memory for experts.
     """
 
-    def __init__(self, memory_bytes: int, expert_bytes: Mapping[ExpertId, int]) -> None:
+    def __init__(self, memory_bytes: int, sizes: ExpertSizes) -> None:
         self.memory_bytes = memory_bytes
-        self._expert_bytes = expert_bytes
+        self._sizes = sizes
         self._planned_bytes = memory_bytes
         self._admitted_bytes = 0
 
@@ -34,50 +36,53 @@ class ExpertBudget:
         """The capacity that the pool needs. It includes paged experts, and those begun before a plan shrank."""
         return max(self._planned_bytes, self._admitted_bytes)
 
-    def size_of(self, experts: Iterable[ExpertId]) -> int:
+    def size_of(self, experts: ExpertSet) -> int:
         """Return the bytes that some experts take."""
-        return sum(self._expert_bytes[expert] for expert in experts)
+        return self._sizes.bytes_of(experts)
 
-    def plan(self, wanted: Iterable[ExpertId]) -> list[SetCapacity]:
+    def plan(self, wanted: ExpertSet) -> list[SetCapacity]:
         """Make space for the experts of a plan. Returns the events for the custody machine."""
         wanted_bytes = self.size_of(wanted)
         before_bytes = self._planned_bytes
         self._planned_bytes = self.memory_bytes
         if wanted_bytes > self.memory_bytes:
-            self._planned_bytes = wanted_bytes + max(self._expert_bytes.values())
+            self._planned_bytes = wanted_bytes + self._sizes.largest_bytes
         return [] if self._planned_bytes == before_bytes else [SetCapacity(self._planned_bytes)]
 
     def admit(self, memory: Memory) -> None:
         """Allow for all that the custody machine has reserved."""
-        self._admitted_bytes = max(memory.capacity_bytes, memory.taken_bytes) + sum(memory.paged.values())
+        self._admitted_bytes = max(memory.capacity_bytes, memory.taken_bytes) + memory.paged_bytes
 
 
 class NeededExperts:
     """The experts that requests have lately had to wait for. Its methods return the events for the custody machine."""
 
     def __init__(self) -> None:
-        self._until_s: dict[ExpertId, float] = {}
+        self._until_s = ExpertMap[float]()
 
-    def __contains__(self, expert: ExpertId) -> bool:
-        return expert in self._until_s
+    @property
+    def experts(self) -> ExpertSet:
+        """The experts."""
+        return self._until_s.experts
 
-    def __len__(self) -> int:
-        return len(self._until_s)
-
-    def add(self, experts: Iterable[ExpertId], now_s: float) -> list[Need]:
+    def add(self, experts: ExpertSet, now_s: float) -> list[Need]:
         """Record that a request cannot reach any holder of these experts."""
-        return self._replace(self._until_s | dict.fromkeys(experts, now_s + _NEED_S))
+        before = self.experts
+        self._until_s.put(experts, math.ceil(now_s) + _NEED_S)  # Whole seconds keep the groups few.
+        return self._news(before)
 
     def expire(self, now_s: float) -> list[Need]:
         """Forget the experts that no request has waited for in `_NEED_S`."""
-        return self._replace({expert: until_s for expert, until_s in self._until_s.items() if until_s > now_s})
+        before = self.experts
+        for until_s, experts in self._until_s.groups():
+            if until_s <= now_s:
+                self._until_s.remove(experts)
+        return self._news(before)
 
-    def _replace(self, until_s: dict[ExpertId, float]) -> list[Need]:
-        has_changed = len(until_s) != len(self._until_s)
-        self._until_s = until_s
+    def _news(self, before: ExpertSet) -> list[Need]:
         # Requests wait for these experts, so custody must hear of them before any plan:
         # test_requests_get_the_experts_of_a_crashed_machine_first.
-        return [Need(tuple(until_s))] if has_changed else []
+        return [Need(self.experts)] if self.experts != before else []
 
 
 class LoadingProgress:
@@ -113,7 +118,7 @@ class CustodyInputs:
         budget: The bytes of experts that this node may hold.
         needs: The experts that requests have lately had to wait for.
         loading: How far this node is with loading its plan.
-        wanted: The experts that placement wants resident here, most wanted first.
+        wanted: The experts that placement wants resident here.
     """
 
     def __init__(self, machine: CustodyMachine, feed: Callable[[CustodyEvent], None], *, maps: bool) -> None:
@@ -122,32 +127,32 @@ class CustodyInputs:
         if maps:
             memory.overdraft_bytes = int(OVERDRAFT_SHARE * memory.capacity_bytes)
         self.machine = machine
-        self.budget = ExpertBudget(memory.capacity_bytes, machine.context.expert_bytes)
+        self.budget = ExpertBudget(memory.capacity_bytes, machine.context.sizes)
         self.needs = NeededExperts()
         self.loading = LoadingProgress()
-        self.wanted: tuple[ExpertId, ...] = ()
+        self.wanted = NO_EXPERTS
         self._feed = feed
-        self._lacking: list[ExpertId] = []
+        self._lacking = NO_EXPERTS
 
     @property
     def has_needs(self) -> bool:
         """Whether a request has lately had to wait for an expert."""
-        return bool(self.needs)
+        return bool(self.needs.experts)
 
-    def take_plans(self, wants: tuple[ExpertId, ...], holders: Mapping[ExpertId, tuple[NodeId, ...]]) -> None:
-        """Make space for this node's plan, and have the machine follow it."""
-        self.wanted = wants
-        self._feed_all([*self.budget.plan(wants), Planned(holders), Want(wants)])
+    def take_plans(self, held: Mapping[NodeId, ExpertSet], first: ExpertSet = NO_EXPERTS) -> None:
+        """Make space for this node's part of the plans, and have the machine follow them. See `Want` for ``first``."""
+        self.wanted = held.get(self.machine.context.me, NO_EXPERTS)
+        self._feed_all([*self.budget.plan(self.wanted), Planned(held), Want(self.wanted, first)])
 
-    def take_needs(self, experts: Iterable[ExpertId], now_s: float) -> None:
+    def take_needs(self, experts: ExpertSet, now_s: float) -> None:
         """Have the machine load experts next, because a request cannot reach any holder of them."""
         self._feed_all(self.needs.add(experts, now_s))
 
-    def keep_current(self, resident: Container[ExpertId], now_s: float) -> None:
+    def keep_current(self, now_s: float) -> None:
         """Expire the needs, and update the progress. Call it once per second."""
         self._feed_all(self.needs.expire(now_s))
-        loaded_bytes = self.budget.size_of(expert for expert in self._lacking if expert in resident)
-        self._lacking = [expert for expert in self.wanted if expert not in resident]
+        loaded_bytes = self.budget.size_of(self._lacking & self.machine.resident)
+        self._lacking = self.wanted - self.machine.resident
         self.loading.sample(self.budget.size_of(self._lacking) if self.machine.is_loading else 0, loaded_bytes)
 
     def _feed_all(self, events: Iterable[CustodyEvent]) -> None:

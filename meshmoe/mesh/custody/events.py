@@ -1,8 +1,7 @@
 """The events that the runtime sends to the custody machine, and the effects that the machine returns.
 
 Effects are executed in order, which matters twice: `Persist` must reach the disk before anything after it starts, and a
-`Drop` comes before the `OpenUnit` that needs its memory. The effects on one unit (`OpenUnit`, `StorePiece`, `LoadUnit`,
-`AbandonUnit`) run sequentially.
+`Drop` comes before the `Intake` that needs its memory.
 """
 
 from __future__ import annotations
@@ -11,11 +10,15 @@ from collections.abc import Mapping
 
 import msgspec
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.custody.records import CustodyState
 from meshmoe.mesh.gossip.messages import Claims
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.membership.events import Received, Send, Tick
+
+HUB = NodeId("@hub")
+"""Stands for the hub as the source of an `Intake`. No node can have this name."""
 
 
 class ViewChanged(msgspec.Struct, frozen=True):
@@ -24,10 +27,20 @@ class ViewChanged(msgspec.Struct, frozen=True):
     nodes: Mapping[NodeId, NodeView]
 
 
-class Want(msgspec.Struct, frozen=True):
-    """Experts that placement wants resident here beside what custody needs, most wanted first; replaces the last."""
+class HubChanged(msgspec.Struct, frozen=True):
+    """Whether the experts that no node has can be fetched from the hub. None is lost while they can."""
 
-    experts: tuple[ExpertId, ...]
+    is_available: bool
+
+
+class Want(msgspec.Struct, frozen=True):
+    """Experts that placement wants resident here beside what custody needs; replaces the last such event.
+
+    Those that are also in ``first`` are loaded before the others, and evicted after them.
+    """
+
+    experts: ExpertSet
+    first: ExpertSet = NO_EXPERTS
 
 
 class Need(msgspec.Struct, frozen=True):
@@ -36,95 +49,66 @@ class Need(msgspec.Struct, frozen=True):
     They are loaded before all others, and beyond the capacity if necessary. Only a node that can page sends this.
     """
 
-    experts: tuple[ExpertId, ...]
+    experts: ExpertSet
 
 
 class Planned(msgspec.Struct, frozen=True):
-    """Each expert's holders by the agreed plans, the owner first; replaces the last such event.
+    """Each node's experts by the agreed plans; replaces the last such event.
 
     Empty while there are no plans, in which case custody uses rendezvous hashing alone.
     """
 
-    holders: Mapping[ExpertId, tuple[NodeId, ...]]
+    held: Mapping[NodeId, ExpertSet]
 
 
 class OnDisk(msgspec.Struct, frozen=True):
-    """Experts whose whole unit is on the local disk; replaces the last such event."""
+    """The experts on the local disk; replaces the last such event."""
 
-    experts: frozenset[ExpertId]
-
-
-class UnitEvent(msgspec.Struct, frozen=True):
-    """The base of the events about one expert's weights."""
-
-    expert: ExpertId
+    experts: ExpertSet
 
 
-class UnitOpened(UnitEvent, frozen=True):
-    """Answer to `OpenUnit`: how much of the unit is on disk. Equal numbers mean that it is complete."""
+class IntakeEnded(msgspec.Struct, frozen=True):
+    """Answer to an `Intake`. Nothing is in memory of those of its experts that are not ``loaded``.
 
-    offset_bytes: int
-    total_bytes: int
-
-
-class PieceArrived(UnitEvent, frozen=True):
-    """A piece has arrived. The runtime keeps its bytes until this event's effects store or discard them."""
-
-    peer: NodeId
-    offset: int
-    length: int
-
-
-class PieceFailed(UnitEvent, frozen=True):
-    """The peer lacks the unit, or cannot be reached."""
-
-    peer: NodeId
-
-
-class UnitLoaded(UnitEvent, frozen=True):
-    """Answer to `LoadUnit`: verified, resident, and on the local disk.
-
-    Unless it ``is_durable`` there, it is claimed only after `UnitsSynced`.
+    Attributes:
+        intake: What was asked for.
+        loaded: The experts that are verified, resident, and on the local disk.
+        unsynced: Those of them that may be claimed only after `Synced`.
+        is_source_at_fault: Whether the source has failed to supply the others, as opposed to this node to keep them.
     """
 
-    is_durable: bool = True
+    intake: Intake
+    loaded: ExpertSet
+    unsynced: ExpertSet = NO_EXPERTS
+    is_source_at_fault: bool = False
 
 
-class UnitsSynced(msgspec.Struct, frozen=True):
+class Synced(msgspec.Struct, frozen=True):
     """These resident experts are now verified on the local disk, and would survive a power cut."""
 
-    experts: tuple[ExpertId, ...]
+    experts: ExpertSet
 
 
-class UnitDamaged(UnitEvent, frozen=True):
-    """A resident expert's file is lost, which ends its claim as a crash would. It is dropped, to be fetched again.
+class Damaged(msgspec.Struct, frozen=True):
+    """The files of resident experts are lost, which ends their claims as a crash would. They are dropped.
 
-    If the weights in memory are still right (``is_usable``), that waits until there is a source.
+    If the weights in memory are still right (``is_usable``), that waits until they can be fetched again.
     """
 
+    experts: ExpertSet
     is_usable: bool
 
 
-class UnitFailed(UnitEvent, frozen=True):
-    """Answer to `OpenUnit` or `LoadUnit`: damaged (and deleted), or the disk failed. Nothing of it is in memory."""
-
-    reason: str
-
-
-class Dropped(UnitEvent, frozen=True):
+class Dropped(msgspec.Struct, frozen=True):
     """Answer to `Drop`: the memory is free."""
+
+    experts: ExpertSet
 
 
 class SetCapacity(msgspec.Struct, frozen=True):
     """The node's budget for experts has changed. Claimed experts stay, even above the budget."""
 
     capacity_bytes: int
-
-
-class SetRate(msgspec.Struct, frozen=True):
-    """Sets the rate limit of incoming weights."""
-
-    bytes_per_s: float
 
 
 class HandOver(msgspec.Struct, frozen=True):
@@ -135,14 +119,16 @@ type CustodyEvent = (
     Tick
     | Received
     | ViewChanged
+    | HubChanged
     | Want
     | Need
     | Planned
     | OnDisk
-    | UnitEvent
-    | UnitsSynced
+    | IntakeEnded
+    | Synced
+    | Damaged
+    | Dropped
     | SetCapacity
-    | SetRate
     | HandOver
 )
 
@@ -162,65 +148,42 @@ class PublishClaims(msgspec.Struct, frozen=True):
     claims: tuple[Claims, ...]
 
 
-class ExpertEffect(msgspec.Struct, frozen=True):
-    """The base of the effects that concern one expert."""
+class Intake(msgspec.Struct, frozen=True):
+    """Fetch, verify, store and load some experts, whose memory is reserved; answer with `IntakeEnded`.
 
-    expert: ExpertId
-
-
-class OpenUnit(ExpertEffect, frozen=True):
-    """Measure how much of an expert's unit is on the local disk and open it for appending; answer with `UnitOpened`."""
-
-
-class RequestPiece(ExpertEffect, frozen=True):
-    """Send a ``UnitRequest`` on the bulk lane; answer with `PieceArrived` or `PieceFailed`."""
-
-    peer: NodeId
-    offset: int
-    length: int
-
-
-class StorePiece(ExpertEffect, frozen=True):
-    """Append the piece that has just arrived to the unit. Without this effect, the piece is discarded."""
-
-    offset: int
-
-
-class LoadUnit(ExpertEffect, frozen=True):
-    """Verify the unit's digest and make the expert resident; answer with `UnitLoaded` or `UnitFailed`.
-
-    Its memory is already reserved. A unit with a wrong digest is deleted from the store.
+    Attributes:
+        experts: Experts of one layer and one size.
+        source: A peer, `HUB`, or None for the local disk.
     """
 
-
-class AbandonUnit(ExpertEffect, frozen=True):
-    """No more pieces of the unit are wanted; what is on disk of it stays for a while, for a later attempt."""
-
-
-class Drop(ExpertEffect, frozen=True):
-    """Refuse new calls for the expert, let running ones finish, and free the memory; answer with `Dropped`."""
+    experts: ExpertSet
+    source: NodeId | None
 
 
-class Adopted(ExpertEffect, frozen=True):
-    """For the log: this node has become custodian of an expert, in the place of ``predecessor`` if there was one."""
+class Drop(msgspec.Struct, frozen=True):
+    """Refuse new calls for some experts, let running ones finish, and free the memory; answer with `Dropped`."""
 
-    slot: int
+    experts: ExpertSet
+
+
+class Adopted(msgspec.Struct, frozen=True):
+    """For the log: this node has become custodian of some experts, in the place of ``predecessor`` if there was one."""
+
+    experts: ExpertSet
     predecessor: NodeId | None
 
 
-class Released(ExpertEffect, frozen=True):
-    """For the log: this node is custodian of an expert no longer, since ``successor``'s claim stands."""
+class Released(msgspec.Struct, frozen=True):
+    """For the log: this node has ceased to be custodian of some experts, since ``successor``'s claims stand."""
 
-    slot: int
+    experts: ExpertSet
     successor: NodeId
 
 
-class Lost(ExpertEffect, frozen=True):
-    """No present node holds or stores the expert. Requests that need it must fail with its name."""
+class Lost(msgspec.Struct, frozen=True):
+    """The experts that no present node holds or stores; replaces the last such effect. Requests for them must fail."""
 
-
-class Found(ExpertEffect, frozen=True):
-    """An expert that was lost is available again."""
+    experts: ExpertSet
 
 
 class HandOverProgress(msgspec.Struct, frozen=True):
@@ -236,4 +199,6 @@ class HandOverEnded(msgspec.Struct, frozen=True):
     kept: tuple[tuple[ExpertId, str], ...] = ()
 
 
-type CustodyEffect = Persist | PublishClaims | Send | ExpertEffect | HandOverProgress | HandOverEnded
+type CustodyEffect = (
+    Persist | PublishClaims | Send | Intake | Drop | Adopted | Released | Lost | HandOverProgress | HandOverEnded
+)

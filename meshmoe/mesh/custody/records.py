@@ -1,4 +1,6 @@
-"""One node's custody records for all experts, the state file that survives a restart, and its memory budget.
+"""One node's custody records for all experts, and the state file that survives a restart.
+
+Experts with equal records share one, so a transition costs the same for a thousand of them as for one.
 
 Only this module changes a record. Every change goes through the custody rule. `CustodyRecords.flush` returns what must
 be persisted and published as a result, and the state machine does that before any other effect of the same event. So
@@ -15,7 +17,8 @@ load that expert first.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Mapping
+from collections import defaultdict
+from collections.abc import Callable
 from functools import cached_property
 from typing import Annotated
 
@@ -23,9 +26,23 @@ import msgspec
 from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertMap, ExpertSet, ExpertSizes, indices_of, union
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Digest, ExpertIndex, Generation, LayerIndex, NodeName
-from meshmoe.mesh.custody.rule import SLOTS_MAX, AskId, Claim, Custody, CustodyRule, Epoch, NodeRun, Slot, stamp_of
+from meshmoe.mesh.custody.rule import (
+    NO_CLAIM,
+    SLOTS_MAX,
+    Ask,
+    AskId,
+    Claim,
+    Custody,
+    CustodyRule,
+    Epoch,
+    NodeRun,
+    Slot,
+    stamp_of,
+)
+from meshmoe.mesh.custody.stamps import Stamps, entries_of
 from meshmoe.mesh.gossip.messages import Claims
 
 _MAGIC = b"meshmoe custody 1\n"
@@ -121,226 +138,171 @@ _BLANK = Custody()
 
 
 class CustodyRecords:
-    """This node's `Custody` record of every expert, and the changes that are not yet persisted or published."""
+    """This node's `Custody` record of every expert, and the changes that are not yet persisted or published.
+
+    Attributes:
+        resident: The experts whose weights are here.
+        claims: The standing claims, as numbers of `stamp_of`.
+        claimed_bytes: The total size of the experts in this node's custody.
+        asks: The outstanding questions.
+        restored: The experts that were in this node's custody when its previous run ended.
+    """
 
     def __init__(
-        self,
-        node_run: NodeRun,
-        model_digest: str,
-        expert_bytes: Mapping[ExpertId, int],
-        rule: CustodyRule,
-        state: CustodyState | None,
+        self, node_run: NodeRun, model_digest: str, sizes: ExpertSizes, rule: CustodyRule, state: CustodyState | None
     ) -> None:
         """Create the records of a new run, whose generation is above that of an earlier run's ``state``, if any."""
         self.node_run = node_run
-        self.rule = rule
+        self._rule = rule
         self._model_digest = model_digest
+        self._sizes = sizes
+        self._records = ExpertMap[Custody]()
+        self.resident = NO_EXPERTS
+        self.claims = ExpertMap[int]()
         self.claimed_bytes = 0
-        """The total size of the experts in this node's custody."""
-        self._expert_bytes = expert_bytes
-        self._records = dict.fromkeys(expert_bytes, _BLANK)
-        self._minted: dict[int, dict[tuple[int, int], MintedClaim]] = {}
-        """The entries for the state file, by layer, and then by expert index and slot."""
-        self._stamps: dict[int, dict[int, int]] = {}
-        """The standing claims for gossip, by layer and expert index."""
+        self.asks = ExpertMap[Ask]()
+        self.restored = NO_EXPERTS
+        self._questions = 0
         self._layers: dict[int, list[MintedClaim]] = {}
-        """`_minted` as of the last flush."""
-        self._changed_layers: set[int] = set()
+        """The entries of the state file, as of the last flush."""
+        self._changed = NO_EXPERTS
+        """The experts whose claims have changed since then."""
         self._must_persist = True  # the generation, before anything is sent
-        self.restored: set[ExpertId] = set()
-        """Experts that were in this node's custody when its previous run ended."""
-        self.asking: set[ExpertId] = set()
-        """Experts with an outstanding question."""
-        self._kept: set[ExpertId] = set()
-        self.spare: set[ExpertId] = set()
-        """Residents that are not in this node's custody."""
-        for expert, minted in ({} if state is None else state.claims()).items():
-            if expert in self._records:
-                self._restore(expert, minted)
+        if state is not None:
+            self._restore(state)
 
-    def __contains__(self, expert: ExpertId) -> bool:
-        """Whether the model has such an expert."""
-        return expert in self._records
+    @property
+    def standing(self) -> ExpertSet:
+        """The experts in this node's custody."""
+        return self.claims.experts
 
-    def __getitem__(self, expert: ExpertId) -> Custody:
-        """The record of an expert."""
-        return self._records[expert]
+    def in_slot(self, slot: int) -> ExpertSet:
+        """Return the experts on which this node has a claim in a slot."""
+        return union(experts for stamp, experts in self.claims.groups() if stamp % SLOTS_MAX == slot)
 
-    def get(self, expert: ExpertId) -> Custody | None:
-        """The record of an expert; None if the model has no such expert."""
-        return self._records.get(expert)
-
-    def standing(self) -> list[ExpertId]:
-        """Experts in this node's custody."""
-        return list(self._kept)
+    def records(self, experts: ExpertSet) -> list[tuple[Custody, ExpertSet]]:
+        """Return the distinct records of some experts, each with the experts that have it."""
+        return self._records.split(experts, _BLANK)
 
     # -- transitions ------------------------------------------------------------
 
-    def loaded(self, expert: ExpertId) -> None:
-        """The expert has become resident."""
-        self._put(expert, self.rule.loaded(self._records[expert]))
+    def loaded(self, experts: ExpertSet) -> None:
+        """Record that experts have become resident."""
+        self._change(experts, self._rule.loaded)
 
-    def dropped(self, expert: ExpertId) -> None:
-        """Record that the expert is being dropped. From now on no question about it is answered with yes."""
-        self._put(expert, self.rule.dropped(self._records[expert]))
+    def dropped(self, experts: ExpertSet) -> None:
+        """Record that experts are being dropped. From now on no question about them is answered with yes."""
+        self._change(experts, self._rule.dropped)
 
-    def forfeit(self, expert: ExpertId) -> None:
-        """End our claim, if one stands, because the weights are damaged. To the rule, this is a crash."""
-        record = self._records[expert]
-        self._put(expert, record._replace(claim=None, ask=None))
-        self.asking.discard(expert)
-        if record.claim is not None:
-            self.claimed_bytes -= self._expert_bytes[expert]
-            self._note_claims(expert)
+    def forfeit(self, experts: ExpertSet) -> None:
+        """End our claims, where they stand, because the weights are damaged. To the rule, this is a crash."""
+        self._change(experts, lambda record: record._replace(claim=None, ask=None))
 
-    def see(self, expert: ExpertId, slot: int, claim: Claim) -> None:
-        """Record another node's claim."""
-        self._records[expert] = self.rule.see(self._records[expert], slot, claim)
+    def see(self, experts: ExpertSet, slot: int, claim: Claim) -> None:
+        """Record another node's claims. Only their epoch matters later, and the minter's name would split records."""
+        anonymous = NO_CLAIM._replace(epoch=claim.epoch)
+        self._change(experts, lambda record: self._rule.see(record, slot, anonymous))
 
-    def mint(self, expert: ExpertId, slot: int) -> None:
-        """Become custodian, or renew the claim that stands in the slot."""
-        if self._records[expert].claim is None:
-            self.claimed_bytes += self._expert_bytes[expert]
-        self._put(expert, self.rule.mint(self._records[expert], slot, self.node_run))
-        self._note_claims(expert)
+    def mint(self, experts: ExpertSet, slot: int) -> None:
+        """Become custodian, or renew the claims that stand in the slot."""
+        self._change(experts, lambda record: self._rule.mint(record, slot, self.node_run))
         self._must_persist = True
 
-    def ask(self, expert: ExpertId, slot: int, peer: NodeId, until_s: float) -> AskId:
-        """Record a question to ``peer`` and return its id."""
-        record = self._records[expert] = self.rule.ask(self._records[expert], slot, peer, self.node_run, until_s)
-        assert record.ask is not None
-        self.asking.add(expert)
-        return record.ask.id
+    def askable(self, experts: ExpertSet, slot: int, claim: Claim, slots: int) -> ExpertSet:
+        """Return those of some experts for which `CustodyRule.may_ask` is true."""
+        return union(some for record, some in self.records(experts) if self._rule.may_ask(record, slot, claim, slots))
 
-    def answered(
-        self, expert: ExpertId, ask_id: AskId, slot: int, peer: NodeId, claim: Claim | None, now_s: float
-    ) -> bool:
-        """Apply a positive answer, and return whether it released our claim."""
-        before = self._records[expert]
-        if claim is not None:
-            self.see(expert, slot, claim)
-            after = self.rule.confirmed(self._records[expert], ask_id, slot, peer, claim, now_s)
-        else:
-            after = self.rule.denied(before, ask_id)
-        self._put(expert, after)
-        if after.ask is None:
-            self.asking.discard(expert)
-        released = before.claim is not None and after.claim is None
-        if released:
-            self.claimed_bytes -= self._expert_bytes[expert]
-            self._note_claims(expert)
-        return released
+    def ask(self, experts: ExpertSet, slot: int, peer: NodeId, until_s: float) -> AskId:
+        """Record one question to ``peer`` about some experts, and return its id."""
+        earlier = self._questions
+        self._questions += 1
 
-    def expire(self, now_s: float) -> list[ExpertId]:
-        """Forget questions that have timed out, and return their experts."""
-        over = []
-        for expert in list(self.asking):
-            record = self._records[expert] = self.rule.expire(self._records[expert], now_s)
-            if record.ask is None:
-                self.asking.discard(expert)
-                over.append(expert)
-        return over
+        def ask(record: Custody) -> Custody:
+            # One count for all experts numbers each one's questions uniquely too, and lets equal records stay equal.
+            return self._rule.ask(record._replace(asks=earlier), slot, peer, self.node_run, until_s)._replace(asks=0)
 
-    def ask_deadline_s(self) -> float:
-        """Return when the next question times out."""
-        asks = (self._records[expert].ask for expert in self.asking)
-        return min((ask.until_s for ask in asks if ask is not None), default=float("inf"))
+        self._change(experts, ask)
+        return AskId(self.node_run.generation, self._questions)
+
+    def answers(self, experts: ExpertSet, slot: int) -> Stamps:
+        """Return the claims with which the rule answers a question about some experts."""
+        claims = ((self._rule.answer(record, slot), some) for record, some in self.records(experts))
+        return [(stamp_of(slot, claim), some) for claim, some in claims if claim is not None]
+
+    def confirmed(self, experts: ExpertSet, ask_id: AskId, slot: int, claim: Claim, now_s: float) -> ExpertSet:
+        """Apply a positive answer by the minter of ``claim``, and return the experts whose claims it has released."""
+        before = self.standing
+        self.see(experts, slot, claim)
+        self._change(experts, lambda record: self._rule.confirmed(record, ask_id, slot, claim.node, claim, now_s))
+        return before - self.standing
+
+    def denied(self, experts: ExpertSet, ask_id: AskId) -> None:
+        """Apply a negative answer."""
+        self._change(experts, lambda record: self._rule.denied(record, ask_id))
+
+    def expire(self, experts: ExpertSet, now_s: float) -> None:
+        """Forget the questions about some experts that have timed out."""
+        self._change(experts, lambda record: self._rule.expire(record, now_s))
+
+    def _change(self, experts: ExpertSet, transition: Callable[[Custody], Custody]) -> None:
+        """Apply a transition to the records of some experts, and update what is derived from them."""
+        for before, some in self.records(experts):
+            after = transition(before)
+            if after == before:
+                continue
+            self._records.put(some, after)
+            if after.resident != before.resident:
+                self.resident ^= some
+            if after.ask is None:
+                self.asks.remove(some)
+            else:
+                self.asks.put(some, after.ask)
+            if after.claim != before.claim:
+                self._changed |= some
+                self.claims.remove(some)
+                if after.claim is not None:
+                    self.claims.put(some, stamp_of(after.slot, after.claim))
+                self.claimed_bytes = self._sizes.bytes_of(self.standing)
 
     # -- persisting and publishing ------------------------------------------------------------
 
     def flush(self) -> tuple[CustodyState | None, tuple[Claims, ...]]:
         """Return the state to persist, and the claims to publish after that, for the changes since the last call."""
-        for layer in self._changed_layers:
-            self._layers[layer] = _Layer(self._minted[layer].values())
-        state = None
-        if self._must_persist:
-            layers = {layer: minted for layer, minted in sorted(self._layers.items()) if minted}
-            state = CustodyState(self._model_digest, self.node_run.node, self.node_run.generation, layers)
-        claims = tuple(Claims.of(layer, self._stamps[layer]) for layer in sorted(self._changed_layers))
-        self._changed_layers.clear()
+        claims: tuple[Claims, ...] = ()
+        if self._changed:
+            layers = self._changed.layers()
+            self._changed = NO_EXPERTS
+            self._layers |= {layer: self._file_entries(layer) for layer in layers}
+            entries = entries_of(self.claims.groups())
+            claims = tuple(entries.get(layer, Claims(layer)) for layer in layers)
+        if not self._must_persist:
+            return None, claims
         self._must_persist = False
-        return state, claims
+        minted = dict(sorted(self._layers.items()))
+        return CustodyState(self._model_digest, self.node_run.node, self.node_run.generation, minted), claims
 
-    def _put(self, expert: ExpertId, record: Custody) -> None:
-        self._records[expert] = record
-        (self.spare.add if record.resident and record.claim is None else self.spare.discard)(expert)
-        (self._kept.discard if record.claim is None else self._kept.add)(expert)
+    def _file_entries(self, layer: int) -> _Layer:
+        entries = _Layer()
+        for record, experts in self.records(self._sizes.experts.in_layer(layer)):
+            indices = indices_of(experts.layers()[layer])
+            for slot, epoch in enumerate(record.minted):
+                if epoch:
+                    stands = record.claim is not None and record.slot == slot
+                    entries += (MintedClaim(index, slot, epoch, stands) for index in indices)
+        return entries
 
-    def _note_claims(self, expert: ExpertId) -> None:
-        """Update one expert's entries for the state file and for gossip."""
-        record = self._records[expert]
-        minted = self._minted.setdefault(expert.layer, {})
-        for slot, epoch in enumerate(record.minted):
-            if epoch:
-                stands = record.claim is not None and record.slot == slot
-                minted[expert.index, slot] = MintedClaim(expert.index, slot, epoch, stands)
-        stamps = self._stamps.setdefault(expert.layer, {})
-        if record.claim is None:
-            stamps.pop(expert.index, None)
-        else:
-            stamps[expert.index] = stamp_of(record.slot, record.claim)
-        self._changed_layers.add(expert.layer)
-
-    def _restore(self, expert: ExpertId, claims: list[MintedClaim]) -> None:
-        minted = list(_BLANK.minted)
-        for claim in claims:
-            minted[claim.slot] = claim.epoch
-        self._records[expert] = self.rule.restarted(Custody(minted=tuple(minted)), disk=True)
-        self._note_claims(expert)
-        if any(claim.standing for claim in claims):
-            self.restored.add(expert)
-
-
-class Memory:
-    """Accounts for resident and reserved experts, so that reservations never exceed the capacity (invariant S3).
-
-    An expert that is being dropped keeps its reservation until the runtime reports that the memory is free.
-
-    Attributes:
-        paged: The experts that were admitted beyond the capacity, to be paged from disk, with their sizes.
-        overdraft_bytes: How far takeovers may exceed the capacity, on a node that can page. Two full nodes could
-            otherwise exchange only one expert at a time, and wait for gossip after each.
-    """
-
-    def __init__(self, capacity_bytes: int) -> None:
-        self.capacity_bytes = capacity_bytes
-        self._taken: dict[ExpertId, int] = {}
-        self.taken_bytes = 0
-        self.paged: dict[ExpertId, int] = {}
-        self.overdraft_bytes = 0
-
-    def __contains__(self, expert: ExpertId) -> bool:
-        return expert in self._taken
-
-    @property
-    def free_bytes(self) -> int:
-        """The unreserved capacity; negative if the capacity was lowered below what is reserved."""
-        return self.capacity_bytes - self.taken_bytes
-
-    def reserve(self, expert: ExpertId, size_bytes: int, *, overdraw: bool = False) -> bool:
-        """Reserve memory for an expert, and return whether it fits. Reserving twice has no effect."""
-        if expert in self._taken:
-            return True
-        if size_bytes > self.free_bytes + (self.overdraft_bytes if overdraw else 0):
-            return False
-        self._taken[expert] = size_bytes
-        self.taken_bytes += size_bytes
-        return True
-
-    def page(self, expert: ExpertId, size_bytes: int) -> None:
-        """Admit an expert that does not fit. It takes none of the capacity, so it delays no planned expert."""
-        self._taken[expert] = 0
-        self.paged[expert] = size_bytes
-
-    def admit_paged(self, wanted: Container[ExpertId]) -> None:
-        """Give free capacity to the paged experts that are to stay."""
-        while (expert := next((one for one in self.paged if one in wanted), None)) is not None:
-            if self.paged[expert] > self.free_bytes:
-                return
-            self._taken[expert] = self.paged.pop(expert)
-            self.taken_bytes += self._taken[expert]
-
-    def free(self, expert: ExpertId) -> None:
-        """Release an expert's reservation, if it has one."""
-        self.taken_bytes -= self._taken.pop(expert, 0)
-        self.paged.pop(expert, None)
+    def _restore(self, state: CustodyState) -> None:
+        by_epochs = defaultdict[tuple[int, ...], list[ExpertId]](list)
+        standing = []
+        for expert, claims in state.claims().items():
+            minted = list(_BLANK.minted)
+            for claim in claims:
+                minted[claim.slot] = claim.epoch
+            by_epochs[tuple(minted)].append(expert)
+            if any(claim.standing for claim in claims):
+                standing.append(expert)
+        for epochs, listed in by_epochs.items():
+            experts = self._sizes.experts & ExpertSet.of(listed)
+            self._records.put(experts, self._rule.restarted(Custody(minted=epochs), disk=True))
+            self._changed |= experts
+        self.restored = self._sizes.experts & ExpertSet.of(standing)

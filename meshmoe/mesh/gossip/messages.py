@@ -11,7 +11,9 @@ which lets the receiver verify that it has everything up to ``upto``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
+from functools import reduce
+from operator import or_
 from typing import Annotated, Literal
 
 import msgspec
@@ -19,13 +21,12 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import ArrayLike, NDArray
 
-from meshmoe.core.ids import ExpertId
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.messages import (
     OTHERS_MAX,
     ByteCount,
     Digest,
     Endpoints,
-    ExpertIndex,
     Generation,
     LayerIndex,
     Message,
@@ -45,7 +46,6 @@ VALUE_BYTES_MAX = 8192
 """Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
 
 LINKS_MAX = 256
-STRANDED_MAX = 64
 TRUSTED_NETWORKS_MAX = 16
 
 MISS_PERCENT_MAX = 10_000
@@ -112,8 +112,6 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The id of its arithmetic (`meshmoe.network.compatibility`). It is empty until the model is loaded."""
     relays: bool = False
     """Whether its C library can send and receive decode steps (`meshmoe.engine.backends.native.relay`)."""
-    stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
-    """The first few experts that are on its disk, do not fit in its memory, and have no other known source."""
     hardware: Hardware = Hardware()
     """For display, and for `cpu_kind`."""
     mtp_digest: Digest | None = None
@@ -295,26 +293,27 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claims(msgspec.Struct, frozen=True, array_like=True):
-    """A node's claims on the experts of one layer. Its key is ``claims/<layer>``."""
+    """A node's claims on the experts of one layer. Its key is ``claims/<layer>``.
+
+    Each claim is a positive number (`meshmoe.mesh.custody.rule.stamp_of`), and an expert without one has 0.
+    """
 
     layer: LayerIndex
-    claimed: Bitmap
-    epochs: Annotated[bytes, Meta(max_length=8192)]
-    """LEB128, one number for each bit of ``claimed``."""
+    digits: Annotated[tuple[Bitmap, ...], Meta(max_length=54)] = ()
+    """For each binary digit from the lowest on, the experts whose number has a 1 there."""
 
     @classmethod
-    def of(cls, layer: int, epoch_of: Mapping[int, int]) -> Claims:
-        """Build the entry from the epoch of each claimed expert."""
-        indices = sorted(epoch_of)
-        return cls(layer, pack_bitmap(indices), pack_numbers(epoch_of[index] for index in indices))
+    def of(cls, layer: int, digits: Iterable[bytes]) -> Claims:
+        """Build the entry, without the leading digits that no expert needs."""
+        needed = list(digits)
+        while needed and not needed[-1]:
+            needed.pop()
+        return cls(layer, tuple(needed))
 
-    def epoch_of(self) -> dict[int, int]:
-        """The epoch of each claimed expert.
-
-        Raises:
-            ValueError: The two fields do not fit together.
-        """
-        return dict(zip(unpack_bitmap(self.claimed), unpack_numbers(self.epochs), strict=True))
+    @property
+    def claimed(self) -> int:
+        """The number whose bits are the indices of the claimed experts."""
+        return reduce(or_, (int.from_bytes(digit, "little") for digit in self.digits), 0)
 
 
 class Demand(msgspec.Struct, frozen=True, array_like=True):
@@ -508,8 +507,6 @@ def unpack(key: str, data: bytes) -> Value | None:
     try:
         check_msgpack(data)
         value: Value = _DECODERS[kind].decode(data)
-        if isinstance(value, Claims):
-            value.epoch_of()
     except (msgspec.MsgspecError, ValueError):
         return None
     return value if key_of(value) == key else None
@@ -519,16 +516,14 @@ class HoldingsNews:
     """Tracks the holdings that a node has published, so that it publishes only changes."""
 
     def __init__(self) -> None:
-        self._told: dict[int, frozenset[int]] = {}
+        self.resident = NO_EXPERTS
 
-    def of_one(self, expert: ExpertId, resident: bool) -> list[Holdings]:
-        """Return the entries to publish after one expert was loaded or dropped, if its layer has changed."""
-        before = self._told.get(expert.layer, frozenset())
-        now = before | {expert.index} if resident else before - {expert.index}
-        if now == before:
-            return []
-        self._told[expert.layer] = now
-        return [Holdings.of(expert.layer, now)]
+    def of(self, resident: ExpertSet) -> list[Holdings]:
+        """Return the entries to publish, now that these experts are resident: one for each layer that has changed."""
+        changed = (resident ^ self.resident).layers()
+        self.resident = resident
+        bitmaps = resident.bitmaps()
+        return [Holdings(layer, bitmaps[layer] if layer < len(bitmaps) else b"") for layer in changed]
 
 
 RATE_UNIT = 1e-4
@@ -550,40 +545,6 @@ def unpack_bitmap(bitmap: bytes) -> Iterator[int]:
     """The indices in a bitmap, ascending."""
     bits = np.unpackbits(np.frombuffer(bitmap, np.uint8), bitorder="little")
     return iter(bits.nonzero()[0].tolist())
-
-
-def pack_numbers(numbers: Iterable[int]) -> bytes:
-    """Encode non-negative numbers as LEB128, with seven bits per byte and a continuation bit."""
-    out = bytearray()
-    for number in numbers:
-        while number > 0x7F:
-            out.append(number & 0x7F | 0x80)
-            number >>= 7
-        out.append(number)
-    return bytes(out)
-
-
-def unpack_numbers(data: bytes) -> Iterator[int]:
-    """The numbers of `pack_numbers`.
-
-    Raises:
-        ValueError: The last number is cut off, or one exceeds 63 bits.
-    """
-    if data.isascii():  # every number has one byte, as is usual
-        yield from data
-        return
-    number = shift = 0
-    for byte in data:
-        number |= (byte & 0x7F) << shift
-        if byte & 0x80:
-            shift += 7
-            if shift > 56:
-                raise ValueError("number of more than 63 bits")
-            continue
-        yield number
-        number = shift = 0
-    if shift:
-        raise ValueError("number is cut off")
 
 
 def pack_rates(rates_per_s: ArrayLike) -> NDArray[np.uint8]:

@@ -54,6 +54,7 @@ from meshmoe.mesh.gossip.messages import (
     is_of_model,
     is_of_session,
     key_of,
+    pack_bitmap,
     unpack,
     unpack_bitmap,
 )
@@ -426,7 +427,7 @@ class NodeView(msgspec.Struct, frozen=True):
         links: Its measured links, by peer.
         agreement: Digest of the holder map that it sees.
         holdings: Bitmap of resident experts, by layer.
-        claims: Epoch of each claimed expert, by layer.
+        claims: Its standing claims, by layer.
         demand: The quantized expert usage rates of its own requests, by layer.
         plan: The experts that it has agreed to hold.
         models: The models that it runs by itself.
@@ -452,7 +453,7 @@ class NodeView(msgspec.Struct, frozen=True):
     links: Mapping[NodeId, Link] = MappingProxyType({})
     agreement: bytes | None = None
     holdings: Mapping[int, bytes] = MappingProxyType({})
-    claims: Mapping[int, Mapping[int, int]] = MappingProxyType({})
+    claims: Mapping[int, Claims] = MappingProxyType({})
     demand: Mapping[int, bytes] = MappingProxyType({})
     plan: Plan | None = None
     models: tuple[LocalModelInfo, ...] = ()
@@ -473,6 +474,11 @@ class NodeView(msgspec.Struct, frozen=True):
     def held_count(self) -> int:
         """The number of its resident experts."""
         return int.from_bytes(b"".join(self.holdings.values())).bit_count()
+
+    @property
+    def claimed(self) -> ExpertSet:
+        """The experts in its custody."""
+        return ExpertSet.of_layers({layer: claims.claimed for layer, claims in self.claims.items()})
 
     @property
     def takes_requests(self) -> bool:
@@ -538,11 +544,6 @@ class View:
             self._held = self.holders_version, ExpertSet.of_layers(layers)
         return self._held[1]
 
-    def claims(self, expert: ExpertId) -> list[tuple[int, NodeId]]:
-        """Epoch and node of the claims on an expert by present nodes, the one that prevails first."""
-        told = ((view.claims.get(expert.layer, {}).get(expert.index), node) for node, view in self._nodes.items())
-        return sorted(((epoch, node) for epoch, node in told if epoch is not None), reverse=True)
-
     def holder_digest(self) -> bytes:
         """16 bytes that are equal at two nodes exactly if they see the same holders; see `holder_digest`."""
         if self._digest[0] != self.holders_version:
@@ -566,8 +567,8 @@ class View:
         for node, shown in list(self._nodes.items()):
             for layer, resident in list(shown.holdings.items()):
                 self.set(node, f"holdings/{layer}", Holdings(layer, resident))
-            for layer, epochs in list(shown.claims.items()):
-                self.set(node, f"claims/{layer}", Claims.of(layer, epochs))
+            for layer, claims in list(shown.claims.items()):
+                self.set(node, f"claims/{layer}", claims)
             for layer, rates in list(shown.demand.items()):
                 self.set(node, f"demand/{layer}", Demand(layer, rates))
 
@@ -638,8 +639,7 @@ class View:
                 changed = msgspec.structs.replace(shown, holdings=_with(shown.holdings, layer, resident))
                 self.holders_version += 1
             case Claims() | None if name == "claims":
-                epochs = value and MappingProxyType(value.epoch_of())
-                changed = msgspec.structs.replace(shown, claims=_with(shown.claims, layer, epochs))
+                changed = msgspec.structs.replace(shown, claims=_with(shown.claims, layer, value))
             case Demand() | None if name == "demand":
                 changed = msgspec.structs.replace(shown, demand=_with(shown.demand, layer, value and value.rates))
             case _:
@@ -708,10 +708,12 @@ def _within(experts_by_layer: Sequence[int], value: Value | None) -> Value | Non
         case Holdings():
             bits = int.from_bytes(value.resident, "little") & (1 << count) - 1
             return Holdings(value.layer, bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
-        case Claims() if int.from_bytes(value.claimed, "little").bit_length() <= count:
+        case Claims() if value.claimed.bit_length() <= count:
             return value
         case Claims():
-            return Claims.of(value.layer, {i: epoch for i, epoch in value.epoch_of().items() if i < count})
+            return Claims.of(
+                value.layer, (pack_bitmap(i for i in unpack_bitmap(digit) if i < count) for digit in value.digits)
+            )
         case Demand():
             return Demand(value.layer, value.rates[:count])
 

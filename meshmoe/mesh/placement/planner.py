@@ -28,7 +28,8 @@ import msgspec
 import networkx as nx
 import numpy as np
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
 from meshmoe.mesh.gossip.messages import Plan, PlanMove
 from meshmoe.mesh.membership.events import Send
@@ -53,7 +54,6 @@ from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_plan, sh
 from meshmoe.mesh.placement.searches import Searches
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
-from meshmoe.mesh.rendezvous import rendezvous_scores
 
 _FOLLOW_S = 0.5
 """The minimum interval between two `Follow` effects for changes in other nodes' plans."""
@@ -101,8 +101,8 @@ class Changed:
 
     version: int
     proposer: NodeId | None
-    adds: tuple[ExpertId, ...]
-    drops: tuple[ExpertId, ...]
+    adds: ExpertSet
+    drops: ExpertSet
     gained: int
     given: int
     gain_s: float
@@ -110,15 +110,9 @@ class Changed:
 
 @dataclass(frozen=True)
 class Follow:
-    """An effect: move weights to where the plans say.
+    """An effect: move weights to where the plans say. ``held`` has the experts that each node should hold."""
 
-    Attributes:
-        wants: The experts that this node should hold.
-        holders: The planned holders of each expert. The first ones should be its custodians.
-    """
-
-    wants: tuple[ExpertId, ...]
-    holders: Mapping[ExpertId, tuple[NodeId, ...]]
+    held: Mapping[NodeId, ExpertSet]
 
 
 type PlannerEvent = PlannerView | MessageReceived | Wake | PeerRestarting
@@ -659,23 +653,8 @@ class Planner:
         plans = self.version, {name: plan for name, (plan, _) in self._rows.items()}
         if self._followed is None or self._followed[0] != plans:  # mostly, only measurements have changed
             rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
-            self._followed = plans, Follow(_experts(self.held), in_order_of_succession(rows))
+            self._followed = plans, Follow({name: _experts(held) for name, held in rows.items()})
         return self._followed[1]
-
-
-def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[NodeId, ...]]:
-    """Return the holders of each held expert in rendezvous order, given each node's ``[layers, experts]`` mask."""
-    names = sorted(held)
-    everything = np.stack([held[name] for name in names], axis=2)
-    layer, index = np.nonzero(everything.any(axis=2))
-    experts = [ExpertId(*place) for place in zip(layer.tolist(), index.tolist(), strict=True)]
-    scores = np.where(everything[layer, index], rendezvous_scores(experts, names, [1] * len(names)), -1.0)
-    order = np.argsort(-scores, axis=1, kind="stable").tolist()
-    counts = (scores > 0).sum(axis=1).tolist()
-    return {
-        expert: tuple(names[place] for place in places[:count])
-        for expert, places, count in zip(experts, order, counts, strict=True)
-    }
 
 
 def _busy(view: PlannerView) -> set[NodeId]:
@@ -683,5 +662,6 @@ def _busy(view: PlannerView) -> set[NodeId]:
     return {name for name, rates in view.demand.items() if rates.any()}
 
 
-def _experts(mask: Mask) -> tuple[ExpertId, ...]:
-    return tuple(ExpertId(layer, index) for layer, index in np.argwhere(mask).tolist())
+def _experts(mask: Mask) -> ExpertSet:
+    rows = np.packbits(mask, axis=1, bitorder="little")
+    return ExpertSet(int.from_bytes(rows.tobytes(), "little"), 8 * rows.shape[1])

@@ -62,7 +62,7 @@ class UnitHash:
         self._digest = new_digest()
         self._blocks = _Checksums(0, ends)
 
-    def update(self, content: bytes | memoryview) -> None:
+    def update(self, content: bytes | bytearray | memoryview) -> None:
         """Add the unit's next bytes."""
         self._digest.update(content)
         self._blocks.update(memoryview(content))

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.model.store.packed_experts import SUFFIX
@@ -66,9 +67,9 @@ class ExpertStore:
         """Return whether an expert is complete on disk."""
         return self.source.has_expert(expert)
 
-    def stored(self) -> frozenset[ExpertId]:
+    def stored(self) -> ExpertSet:
         """Return the experts that are complete on disk."""
-        return frozenset(self.source.experts())
+        return ExpertSet.of(self.source.experts())
 
     def disk_bytes(self, expert: ExpertId) -> int:
         """Return the disk space that an expert takes, without a packed copy in the cache."""
@@ -147,9 +148,9 @@ class ExpertStore:
 
     # -- durability and damage -----------------------------------------------------------------------------------------
 
-    def is_safe(self, expert: ExpertId) -> bool:
-        """Return whether an expert is verified and would survive a power cut, which a claim needs."""
-        return True
+    def safe(self, experts: ExpertSet) -> ExpertSet:
+        """Return those of some experts that are verified and would survive a power cut, which a claim needs."""
+        return experts
 
     @property
     def problem(self) -> str:
@@ -165,7 +166,7 @@ class _PeerStore(ExpertStore):
 
     source: PartialStore
 
-    def stored(self) -> frozenset[ExpertId]:
+    def stored(self) -> ExpertSet:
         return self.source.stored_experts()
 
     def disk_bytes(self, expert: ExpertId) -> int:
@@ -187,7 +188,9 @@ class _PeerStore(ExpertStore):
         try:
             if not self._is_packed_in_place(is_rounded=is_rounded):
                 return super().can_page(packed_bytes, is_rounded=is_rounded)
-            lacking_bytes = sum(packed_bytes[expert.layer] for expert in set(self.source.experts()) - self.stored())
+            lacking_bytes = sum(
+                packed_bytes[expert.layer] for expert in ExpertSet.of(self.source.experts()) - self.stored()
+            )
             return not lacking_bytes or lacking_bytes + SPARE_BYTES <= shutil.disk_usage(self.directory).free
         except OSError:
             return False
@@ -203,8 +206,8 @@ class _PeerStore(ExpertStore):
         self.source.delete(UnitName.of_expert(expert))
         super().drop(expert)
 
-    def is_safe(self, expert: ExpertId) -> bool:
-        return self.source.is_safe(UnitName.of_expert(expert))
+    def safe(self, experts: ExpertSet) -> ExpertSet:
+        return ExpertSet.of(expert for expert in experts if self.source.is_safe(UnitName.of_expert(expert)))
 
     @property
     def problem(self) -> str:

@@ -1,4 +1,4 @@
-"""Receives one unit of a store into a ``.part`` file, which survives a restart and is resumed where it ends."""
+"""Writes received units. A large one grows in a ``.part`` file, which survives a restart and is resumed."""
 
 from __future__ import annotations
 
@@ -17,6 +17,43 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_cache import free_disk_space
 
 _CHUNK_BYTES = 4 << 20
+
+
+def require_space(root: Path, what: str, size_bytes: int, spare_bytes: int) -> None:
+    """Make sure that something fits on a store's disk with ``spare_bytes`` left, removing unused caches if need be.
+
+    Raises:
+        CapacityError: It does not fit.
+        OSError: The directory is gone.
+    """
+    wanted_bytes = size_bytes + spare_bytes
+    if disk_usage(root).free < wanted_bytes and (free_bytes := free_disk_space(root, wanted_bytes)) < wanted_bytes:
+        raise CapacityError(
+            f"there is no space for {what}: {format_size(size_bytes)} more are needed in {root}, where "
+            f"{format_size(max(0, free_bytes - spare_bytes))} are free; free some space or use another disk"
+        )
+
+
+def write_unsynced(path: Path, content: memoryview) -> None:
+    """Give a file a unit's whole content, in one step for its readers.
+
+    Raises:
+        CapacityError: The disk is full.
+        CheckpointError: The file cannot be written.
+    """
+    part = path.with_name(path.name + ".part")
+    try:
+        descriptor = system.open_to_write(part, 0o644)
+        try:
+            system.write_at(descriptor, content, 0)
+            os.ftruncate(descriptor, len(content))
+        finally:
+            os.close(descriptor)
+        system.replace(part, path)
+    except OSError as error:
+        with suppress(OSError):
+            system.remove(part)
+        raise_write_error(path, error, len(content))
 
 
 class IncomingUnit:
@@ -54,13 +91,7 @@ class IncomingUnit:
             raise_write_error(self._part, error, size_bytes)
         try:
             self._resume()
-            wanted_bytes = self.missing_bytes + spare_bytes
-            free_bytes = disk_usage(root).free
-            if free_bytes < wanted_bytes and (free_bytes := free_disk_space(root, wanted_bytes)) < wanted_bytes:
-                raise CapacityError(
-                    f"{unit} needs {format_size(self.missing_bytes)} more in {root}, where "
-                    f"{format_size(max(0, free_bytes - spare_bytes))} are free; free some space or use another disk"
-                )
+            require_space(root, str(unit), self.missing_bytes, spare_bytes)
         except OSError as error:
             self._close()
             raise_write_error(self._part, error, size_bytes)
@@ -91,8 +122,8 @@ class IncomingUnit:
             self.state.update(data)
             self.received_bytes += len(data)
 
-    def finish(self, *, sync: bool = True) -> None:
-        """Check the digest, make the file durable if ``sync`` is set, and give it its name.
+    def finish(self) -> None:
+        """Check the digest, make the file durable, and give it its name.
 
         Raises:
             WireError: Bytes are missing (they can still be sent), or the digest is wrong (the file is deleted).
@@ -106,11 +137,9 @@ class IncomingUnit:
                 self._discard()
                 raise WireError(f"{self.unit}: what was received does not have the right digest, and was thrown away")
             try:
-                if sync:
-                    system.sync(self._file)
+                system.sync(self._file)
                 system.replace(self._part, self._final)
-                if sync:
-                    sync_directory(self._final.parent)
+                sync_directory(self._final.parent)
             except OSError as error:
                 with suppress(OSError):  # after a failed sync, the file's content may be lost without another error
                     self._discard()

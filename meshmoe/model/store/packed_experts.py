@@ -1,9 +1,12 @@
 """Keeps the experts of a store in packed form only, which halves the disk space that a node needs.
 
-An expert arrives as published, in ``LLL-EEE.bin``. When it is first loaded, ``LLL-EEE.packed`` takes its place
+An expert that is loaded as it arrives is written only as ``LLL-EEE.packed``. One that is fetched ahead is stored as
+published, in ``LLL-EEE.bin``, and the packed file takes its place when it is first loaded
 (`meshmoe.model.store.durability`). At every moment one of the two is complete, so a node may be killed at any time, and
-a nearly full disk needs space for only a few more experts. The packed file records the digest of the verified bytes
-that it was made from. Peers get those bytes, which are restored from it (`meshmoe.native.packed_format.Original`).
+a nearly full disk needs space for only a few more experts.
+
+The packed file records the digest of the verified bytes that it was made from. Peers get those bytes, which are
+restored from it (`meshmoe.native.packed_format.Original`).
 
 An expert stays as published if packing loses or reorders its bytes: with ``--weights`` or ``--dtype``, and where a
 checkpoint transposes or interleaves its matrices. Its packed copy then goes into the cache of packed files.

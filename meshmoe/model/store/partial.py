@@ -5,7 +5,8 @@
     <directory>/trunk.bin
     <directory>/experts/LLL-EEE.bin        (layer, index), or LLL-EEE.packed: see `meshmoe.model.store.packed_experts`
 
-Each file is a unit, received with `begin`, `append` and `finish`. One process at a time may use the directory.
+Each file is a unit. It is received piece by piece with `begin`, `append` and `finish`, or, if it is an expert, as a
+whole with `receiving`. One process at a time may use the directory.
 
 Bytes that differ from the manifest are never returned. A file that is provably damaged is deleted. One that cannot be
 read, has other weights, or comes from a later release may be somebody's only copy: it is *set aside*, which leaves it
@@ -15,16 +16,18 @@ where it is. In both cases the unit counts as missing, and can be received again
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from array import array
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import torch
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError, WireError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.files import raise_write_error
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
@@ -43,11 +46,11 @@ from meshmoe.model.formats.tensors import (
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.durability import Unsynced
-from meshmoe.model.store.incoming import IncomingUnit
+from meshmoe.model.store.incoming import IncomingUnit, require_space, write_unsynced
 from meshmoe.model.store.manifest import Manifest, cached_digest, check_layout, keep_manifest, read_manifest
-from meshmoe.model.store.packed_experts import GROWTH_MAX, has_space_to_pack, packed_path, write_packed
+from meshmoe.model.store.packed_experts import GROWTH_MAX, SUFFIX, has_space_to_pack, packed_path, write_packed
 from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.store.unit_names import EXPERTS_DIRECTORY, UnitName
 from meshmoe.native.matrix import Matrix
 from meshmoe.native.packed_format import (
     DamagedFileError,
@@ -104,6 +107,8 @@ class PartialStore(WeightSource):
         self._lock = threading.Lock()  # guards the collections below, and is only held briefly
         self._incoming: dict[UnitName, IncomingUnit] = {}
         self._packing: set[UnitName] = set()
+        self._in_memory: dict[UnitName, memoryview] = {}
+        """The verified bytes of the experts that are being received and have no file yet."""
         self._whole: set[UnitName] = set()
         self._verified: set[UnitName] = set()
         """The units that this object has received or read in full."""
@@ -194,8 +199,8 @@ class PartialStore(WeightSource):
         """
         self._incoming_unit(unit).append(offset_bytes, chunk)
 
-    def finish(self, unit: UnitName, *, sync: bool = True) -> None:
-        """Check a unit's digest and keep it. Without ``sync``, it is durable only after the next call of `sync`.
+    def finish(self, unit: UnitName) -> None:
+        """Check a unit's digest, and keep it durably.
 
         Raises:
             WireError: Bytes are missing; or the digest is wrong, and what was received is deleted.
@@ -204,19 +209,78 @@ class PartialStore(WeightSource):
         """
         incoming = self._incoming_unit(unit)
         try:
-            incoming.finish(sync=sync)
+            incoming.finish()
         except MeshmoeError:
             if incoming.closed:
                 with self._lock:
                     self._incoming.pop(unit, None)
             raise
         self._checks.trust(unit, incoming.state)
-        if sync:
-            self._unsynced.forget(unit)
-        else:
-            self._unsynced.add(unit, self.directory / unit.path)
+        self._unsynced.forget(unit)
         with self._lock:
             self._incoming.pop(unit, None)
+        self._add(unit)
+
+    def require_space(self, experts: ExpertSet, incoming: ExpertSet) -> None:
+        """Make sure that some experts can be stored, along with all others that are ``incoming``.
+
+        Raises:
+            CapacityError: The disk does not have enough free space.
+            CheckpointError: The directory cannot be written.
+        """
+
+        def size_bytes(some: ExpertSet) -> int:
+            layers = some.layers().items()
+            return sum(self.manifest.layers[layer].expert_bytes * bits.bit_count() for layer, bits in layers)
+
+        try:
+            (self.directory / EXPERTS_DIRECTORY).mkdir(parents=True, exist_ok=True)
+            others_bytes = size_bytes(incoming - experts)
+            require_space(self.directory, f"experts {experts}", size_bytes(experts), others_bytes + SPARE_BYTES)
+        except OSError as error:
+            raise_write_error(self.directory / EXPERTS_DIRECTORY, error, size_bytes(experts))
+
+    @contextmanager
+    def receiving(self, expert: ExpertId, content: bytes | bytearray | memoryview) -> Iterator[None]:
+        """Verify an expert's published bytes and store them, after `require_space`. It is durable after `sync`.
+
+        During the block, the expert is read from ``content``. If `map_expert` packs it there, only its packed file is
+        written.
+
+        Raises:
+            WireError: The digest is wrong.
+            CapacityError: The disk is full.
+            CheckpointError: The file cannot be written.
+        """
+        unit = UnitName.of_expert(expert)
+        state = self._checks.new_hash(unit, len(content))
+        state.update(content)
+        if (len(content), state.digest()) != self.manifest.unit_entry(unit):
+            raise WireError(f"{unit}: what was received does not have the right digest, and was thrown away")
+        self._checks.trust(unit, state)
+        self._in_memory[unit] = memoryview(content)
+        try:
+            yield
+        finally:
+            try:
+                if unit in self._in_memory:
+                    write_unsynced(self.directory / unit.path, memoryview(content))
+                    self._unsynced.add(unit, self.directory / unit.path)
+                    self._add(unit)
+            finally:
+                self._in_memory.pop(unit, None)
+
+    def put_experts(self, layer: int, contents: Mapping[int, bytes | bytearray | memoryview]) -> None:
+        """Store experts of one layer as published, by index. Raises as `require_space` and `receiving`."""
+        experts = ExpertSet.of(ExpertId(layer, index) for index in contents)
+        self.require_space(experts, experts)
+        for expert in experts:
+            with self.receiving(expert, contents[expert.index]):
+                pass
+
+    def _add(self, unit: UnitName) -> None:
+        """Count a unit as complete, whose verified bytes have just been written."""
+        with self._lock:
             self._set_aside.pop(unit, None)
             self._whole.add(unit)
             self._verified.add(unit)
@@ -249,7 +313,7 @@ class PartialStore(WeightSource):
         """Delete the ``.part`` files of experts that are not being received or packed. Raises `OSError`."""
         for path in self.directory.glob("experts/*.part"):
             with self._begin_lock, self._lock:
-                busy = (*self._incoming, *self._packing, *self._unsynced.units())
+                busy = (*self._incoming, *self._packing, *self._in_memory.copy(), *self._unsynced.units())
                 if path.name.partition(".")[0] not in {Path(unit.path).stem for unit in busy}:
                     system.remove(path)
 
@@ -288,17 +352,22 @@ class PartialStore(WeightSource):
         """Return the missing units that a node needs in order to start: the small files first, then the trunk."""
         return [unit for unit in self.manifest.units() if unit.kind != "expert" and not self.has_unit(unit)]
 
-    def stored_experts(self) -> frozenset[ExpertId]:
+    def stored_experts(self) -> ExpertSet:
         """Return the experts that are complete on disk."""
         with self._lock:
-            return frozenset(unit.expert_id for unit in self._whole if unit.kind == "expert")
+            units = list(self._whole)
+        return ExpertSet.of(unit.expert_id for unit in units if unit.kind == "expert")
 
     def forget_missing(self) -> None:
         """Count the units whose files have been deleted as missing. Blocks."""
         with self._lock:
             units = list(self._whole)
+        listed = set[str]()
+        with suppress(OSError):  # One listing is far faster than asking for each of thousands of files.
+            listed = {f"{EXPERTS_DIRECTORY}/{name}" for name in os.listdir(self.directory / EXPERTS_DIRECTORY)}  # noqa: PTH208
         for unit in units:
-            if not self._has_file(unit):
+            names = (unit.path, unit.path.removesuffix(".bin") + SUFFIX)
+            if listed.isdisjoint(names) and not self._has_file(unit):
                 self._lose(unit)
 
     def set_aside(self) -> dict[UnitName, str]:
@@ -351,6 +420,8 @@ class PartialStore(WeightSource):
 
     def read_verified(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
         """Read a range of a unit, and check it. After an error, the unit is deleted or set aside."""
+        if (content := self._in_memory.get(unit)) is not None:
+            return content[offset_bytes : offset_bytes + length_bytes]
         entry = self.manifest.unit_entry(unit)
         if unit == _MANIFEST:
             return memoryview(self.manifest.encode())[offset_bytes : offset_bytes + length_bytes]
@@ -415,11 +486,12 @@ class PartialStore(WeightSource):
             self._unsynced.prepare_rewrite(unit)
         except OSError:
             self.forget_missing()
-        matrices = self._map_packed(unit, variant, self.manifest.expert_digest(expert))
+        is_new = unit in self._in_memory
+        matrices = None if is_new else self._map_packed(unit, variant, self.manifest.expert_digest(expert))
         if matrices is None:
             with suppress(OSError):  # the disk is full or read-only
                 matrices = self._pack(unit, variant, size_bytes, pack)
-        if matrices is None:
+        if matrices is None and not is_new:
             matrices = self._map_packed(unit, variant, b"")
         if not self.syncs_in_batches:
             self.sync()
@@ -464,7 +536,14 @@ class PartialStore(WeightSource):
             self._packing.add(unit)
         try:
             part, mapped = write_packed(packed, matrices, original, self.manifest.expert_digest(unit.expert_id))
-            self._unsynced.substitute(unit, part, packed, published if _exists(published) else packed)
+            if unit in self._in_memory:
+                system.remove(published)  # One that is set aside would be read first.
+                system.replace(part, packed)
+                self._unsynced.add(unit, packed)
+                self._add(unit)
+                del self._in_memory[unit]
+            else:
+                self._unsynced.substitute(unit, part, packed, published if _exists(published) else packed)
         finally:
             with self._lock:
                 self._packing.discard(unit)
@@ -557,7 +636,7 @@ class PartialStore(WeightSource):
         return incoming
 
     def _require(self, unit: UnitName) -> None:
-        if not self.has_unit(unit):
+        if unit not in self._in_memory and not self.has_unit(unit):
             raise CheckpointError(f"{unit} is not in {self.directory}")
 
     def _scan(self) -> None:

@@ -49,6 +49,7 @@ MANIFEST_NAME = "manifest.msgpack"
 TRUNK_NAME = "trunk.bin"
 ENCODER_NAME = "tower.safetensors"
 MTP_NAME = "mtp.bin"
+EXPERTS_DIRECTORY = "experts"
 
 STORE_FILES = (TRUNK_NAME, MTP_NAME, *MODEL_FILES)
 """The files that a store may have beside its manifest and its subdirectories."""
@@ -61,7 +62,7 @@ _EXPERT_FILE = re.compile(r"\d+-\d+\.(bin|packed)(\.part)?\Z")
 
 def expert_files(store: Path) -> list[Path]:
     """List the files of experts in a store's directory, including partial ones, sorted by name."""
-    return sorted(path for path in store.glob("experts/*") if _EXPERT_FILE.match(path.name))
+    return sorted(path for path in store.glob(f"{EXPERTS_DIRECTORY}/*") if _EXPERT_FILE.match(path.name))
 
 
 def new_digest() -> Blake2b:
@@ -126,7 +127,7 @@ class UnitName:
     def path(self) -> str:
         """The unit's path relative to a store, with forward slashes."""
         if self.kind == "expert":
-            return f"experts/{self.layer:03d}-{self.index:03d}.bin"
+            return f"{EXPERTS_DIRECTORY}/{self.layer:03d}-{self.index:03d}.bin"
         names = {"manifest": MANIFEST_NAME, "trunk": TRUNK_NAME, "tower": ENCODER_NAME, "mtp": MTP_NAME}
         return names.get(self.kind, self.name)
 

@@ -12,7 +12,7 @@ __lazy_modules__ = ["meshmoe.library.hub.download", "meshmoe.library.hub.parts"]
 import logging
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -66,6 +66,17 @@ class HubUnits:
         self._remote = remote
         self._stop = stop
         self.pace = TransferTimes()
+
+    async def read_experts(self, layer: int, indices: Sequence[int]) -> list[memoryview] | None:
+        """Read whole experts of one layer. Returns None on failure, as `read` does."""
+        contents = []
+        for index in indices:
+            unit = UnitName("expert", "", layer, index)
+            content = await self.read(unit, 0, self._remote.unit_bytes(unit))
+            if content is None:
+                return None
+            contents.append(content)
+        return contents
 
     async def read(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview | None:
         """Read a piece of a unit. Returns None on failure, after which the hub should not be used again."""

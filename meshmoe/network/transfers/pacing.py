@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.pace import SMALL_BYTES, weights_share
-from meshmoe.model.store.unit_names import UnitName
 from meshmoe.transport.pacer import BackgroundPacer
 
 
@@ -16,8 +16,8 @@ class WeightPacer:
 
     Attributes:
         queue: The node's queue of background transfers, which the KV cache uses too.
-        should_yield: Returns whether a unit must give way to this node's inference now. At first, none does.
-        is_needed: Returns whether a request of this node is waiting for a unit.
+        should_yield: Returns whether some experts must give way to this node's inference now. At first, none do.
+        is_needed: Returns whether a request of this node is waiting for any of some experts.
         readers: `UnitChunk.readers` of each peer's latest piece.
     """
 
@@ -28,18 +28,21 @@ class WeightPacer:
 
     def reset(self) -> None:
         """Forget the model whose inference has set the pace."""
-        self.should_yield: Callable[[UnitName], bool] = lambda _: False
-        self.is_needed: Callable[[UnitName], bool] = lambda _: False
+        self.should_yield: Callable[[ExpertSet], bool] = lambda _: False
+        self.is_needed: Callable[[ExpertSet], bool] = lambda _: False
 
-    def piece(self, peer: NodeId | None, unit: UnitName, size_bytes: int) -> AbstractAsyncContextManager[None]:
-        """Wait until the block may fetch so many bytes of a unit from a peer, or without one, load them from disk."""
+    def piece(self, peer: NodeId | None, experts: ExpertSet, size_bytes: int) -> AbstractAsyncContextManager[None]:
+        """Wait until the block may fetch so many bytes from a peer, or without one, load them from disk.
+
+        ``experts`` are those that the bytes belong to, and none for the trunk and for files.
+        """
         if size_bytes < SMALL_BYTES:
             return nullcontext()
 
         def share() -> float:
             readers = self.readers.get(peer, 0)
             return weights_share(
-                is_needed=self.is_needed(unit), decodes=self.should_yield(unit), source_readers=readers
+                is_needed=self.is_needed(experts), decodes=self.should_yield(experts), source_readers=readers
             )
 
         return self.queue.piece(peer, size_bytes, share)

@@ -1,34 +1,37 @@
-"""Fetches weights and files in pieces, from the hub or from a peer (`meshmoe.sharing.weights.unit_server`).
+"""Fetches weights and files from peers, in pieces (`meshmoe.sharing.weights.unit_server`).
 
-A few requests are in flight at once (the *credit*), enough to keep the link busy over a round trip. Pieces are stored
-in order, so a transfer can be resumed from another peer or after a restart. `UnitClient.fetch` gets the units that a
-node needs before it can serve, and custody drives all other transfers (`meshmoe.sharing.weights.unit_intake`).
+A few requests are in flight at once (`meshmoe.network.transfers.credit`), enough to keep the link busy over a round
+trip. `UnitClient.fetch` gets the units that a node needs before it can serve. Their pieces are stored in order, so that
+a transfer can be resumed from another peer or after a restart. `UnitClient.fetch_experts` gets a batch of experts into
+memory, for custody (`meshmoe.sharing.weights.unit_intake`). Small experts share a piece.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import BinaryIO
+from itertools import batched
+from typing import BinaryIO, NamedTuple
 
 import trio
 
 from meshmoe.core.errors import MeshmoeError, PeerError, WireError
-from meshmoe.core.ids import NodeId
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
+from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX
-from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.calls import CallTable, PeerGoneError
-from meshmoe.network.transfers.hub_units import HubUnits, TransferTimes, open_hub_units
+from meshmoe.network.transfers.credit import CREDIT, PIECE_TIMEOUT_S, Credit
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import Decoded, Frame
-from meshmoe.transport.messages import CHUNK_BYTES, Unit, UnitChunk, UnitLacking, UnitRequest
+from meshmoe.transport.messages import CHUNK_BYTES, EXPERTS_PER_CHUNK_MAX, Unit, UnitChunk, UnitLacking, UnitRequest
 from meshmoe.transport.messenger import Messenger
 
 logger = logging.getLogger(__name__)
@@ -38,15 +41,6 @@ type _Peers = Callable[[], Sequence[NodeId]]
 
 type _Piece = tuple[Frame, int]
 """A piece, and the size in bytes that its sender reports for the whole unit."""
-
-_UNLISTED = ("manifest", "tower", "mtp")
-"""The kinds of units that only peers have."""
-
-CREDIT = 4
-"""Requests in flight: 4 MiB outstanding fill 500 Mbit/s at 60 ms."""
-
-PIECE_TIMEOUT_S = 20.0
-"""How long to wait for a piece. A 1 MiB piece queued behind three others still arrives in time at 2 Mbit/s."""
 
 ROUNDS_MAX = 3
 """How many times all peers are tried before a fetch fails."""
@@ -67,9 +61,28 @@ class _Burst:
     received_bytes: int = 0
 
 
+class _Range(NamedTuple):
+    """What one request asks for: a piece of a unit from an offset on, and `UnitRequest.more`.
+
+    ``unit_bytes`` is the unit's size, or None if that is not known yet.
+    """
+
+    unit: UnitName
+    offset: int
+    unit_bytes: int | None
+    more: tuple[int, ...] = ()
+
+    def size_bytes(self, unit_bytes: int) -> int:
+        """Return the size of the piece, given that of the unit."""
+        return min(CHUNK_BYTES, unit_bytes - self.offset) + len(self.more) * unit_bytes
+
+
 @dataclass(slots=True)
 class Transfer:
-    """The progress of an incoming unit, for status reports. ``began_bytes`` were on disk at the time ``began_s``."""
+    """The progress of an incoming unit, for status reports. ``began_bytes`` were on disk at the time ``began_s``.
+
+    A batch of ``experts`` is listed under its first one.
+    """
 
     unit: UnitName
     peer: NodeId
@@ -77,6 +90,10 @@ class Transfer:
     total_bytes: int
     began_bytes: int = 0
     began_s: float = 0.0
+    experts: ExpertSet = field(default_factory=ExpertSet)
+
+    def __str__(self) -> str:
+        return f"experts {self.experts}" if len(self.experts) > 1 else str(self.unit)
 
 
 class UnitClient:
@@ -106,9 +123,10 @@ class UnitClient:
         self._observe_rate = observe_rate
         self.transfers: dict[UnitName, Transfer] = {}
         self._bursts: dict[NodeId, _Burst] = {}
-        self._pace = TransferTimes()
-        self._hub: HubUnits | None = None
-        self._hub_sought = False
+        self._credits = defaultdict[tuple[NodeId, bool], Credit](Credit)
+        """By source, and by whether a request is waiting for the experts."""
+        self._interrupted: dict[_Range, Frame] = {}
+        """The pieces of the last batch that has failed halfway. On a slow link, one expert can take minutes."""
         messenger.on(UnitChunk, self._settle)
         messenger.on(UnitLacking, self._settle)
 
@@ -133,66 +151,78 @@ class UnitClient:
         Raises:
             PeerError: The peer lacks the unit, does not answer, sends a different piece, or the unit is too large.
         """
-        piece, total_bytes = await self._piece_of_peer(peer, unit, 0, None)
+        piece, total_bytes = await self._fetch_piece(peer, _Range(unit, 0, None))
         if total_bytes > size_bytes_max:
             raise WireError(f"{peer} reports that {unit} has {total_bytes} bytes, more than {size_bytes_max}")
         await trio.to_thread.run_sync(out.write, piece)
         await self._receive(Transfer(unit, peer, len(piece), total_bytes), lambda _, piece: out.write(piece))
 
-    async def enable_hub(self, source: WeightSource, origin: str) -> None:
-        """Use the hub as a further source, if the model came from one and this node has only a partial store."""
-        if not origin or self._hub_sought or not isinstance(source, PartialStore):
-            return
-        self._hub_sought = True
-        try:
-            self._hub = await trio.to_thread.run_sync(open_hub_units, origin, source, abandon_on_cancel=True)
-        except (MeshmoeError, OSError) as error:
-            logger.info("the weights come from peers, because the hub cannot be used")
-            logger.debug("the hub cannot be used: %s", error)  # its advice is for a download that has stopped
-
-    def disable_hub(self) -> None:
-        """Stop using the hub."""
-        self._hub = None
-
-    async def fetch_piece(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int) -> Frame:
-        """Fetch one piece of at most `CHUNK_BYTES` from a peer or the hub.
+    async def fetch_experts(self, peer: NodeId, experts: ExpertSet, size_bytes: int) -> dict[ExpertId, list[Frame]]:
+        """Fetch experts of one layer, which have ``size_bytes`` each. Returns each one's bytes in pieces, unverified.
 
         Raises:
-            PeerError: The peer lacks the unit, does not answer, or sends a different piece.
+            PeerError: The peer lacks one of them, does not answer, or sends a different piece.
         """
-        piece = await self._piece_of_hub(unit, offset, total_bytes)
-        if piece is None:
-            piece, _ = await self._piece_of_peer(peer, unit, offset, total_bytes)
-        return piece
+        ranges = _ranges_of(experts, size_bytes)
+        pieces = {one: self._interrupted.pop(one) for one in ranges if one in self._interrupted}
+        unit = ranges[0].unit
+        self.transfers[unit] = Transfer(unit, peer, 0, size_bytes * len(experts), 0, trio.current_time(), experts)
+        try:
+            await self._receive_ranges(self.transfers[unit], [one for one in ranges if one not in pieces], pieces)
+        except PeerError:
+            self._interrupted = pieces or self._interrupted
+            raise
+        finally:
+            del self.transfers[unit]
+        contents = defaultdict[ExpertId, list[Frame]](list)
+        for one in ranges:
+            piece = memoryview(pieces[one])
+            for place, index in enumerate((one.unit.index, *one.more)):
+                contents[ExpertId(unit.layer, index)].append(piece[place * size_bytes : (place + 1) * size_bytes])
+        return contents
 
-    async def _piece_of_hub(self, unit: UnitName, offset: int, total_bytes: int) -> Frame | None:
-        """Fetch a piece from the hub. Returns None if a peer is expected to be faster, or if the hub fails."""
-        if self._hub is None or unit.kind in _UNLISTED or self._hub.pace.expected_s() >= self._pace.expected_s():
-            return None
-        piece = await self._hub.read(unit, offset, min(CHUNK_BYTES, total_bytes - offset))
-        if piece is None:
-            self.disable_hub()
-        return piece
+    async def _receive_ranges(self, transfer: Transfer, ranges: Sequence[_Range], pieces: dict[_Range, Frame]) -> None:
+        """Fetch some pieces of a batch into ``pieces``. Raises as `fetch_experts`."""
+        credit = self._credits[transfer.peer, self.pacer.is_needed(transfer.experts)]
+        problems: list[PeerError] = []
 
-    async def _piece_of_peer(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int | None) -> _Piece:
-        size_bytes = CHUNK_BYTES if total_bytes is None else min(CHUNK_BYTES, total_bytes - offset)
-        async with self.pacer.piece(peer, unit, size_bytes):
-            return await self._request(peer, unit, offset, total_bytes)
+        async def fetch(one: _Range) -> None:
+            try:
+                pieces[one], _ = await self._fetch_piece(transfer.peer, one, transfer.experts)
+                transfer.done_bytes += len(pieces[one])
+            except PeerError as error:
+                problems.append(error)
+                nursery.cancel_scope.cancel()
+            finally:
+                credit.give_back(has_arrived=one in pieces)
 
-    async def _request(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int | None) -> _Piece:
-        with self._pace.measured(), self._in_burst(peer) as burst:
+        async with trio.open_nursery() as nursery, credit.turn:
+            for one in ranges:
+                await credit.take(sources=len({other.peer for other in self.transfers.values()}))
+                nursery.start_soon(fetch, one)
+        if problems:
+            raise problems[0]
+
+    async def _fetch_piece(self, peer: NodeId, wanted: _Range, experts: ExpertSet = NO_EXPERTS) -> _Piece:
+        """Fetch one piece at the pace of the batch that it belongs to. Raises as `fetch_experts`."""
+        size_bytes = CHUNK_BYTES if wanted.unit_bytes is None else wanted.size_bytes(wanted.unit_bytes)
+        async with self.pacer.piece(peer, experts, size_bytes):
+            return await self._request(peer, wanted)
+
+    async def _request(self, peer: NodeId, wanted: _Range) -> _Piece:
+        with self._in_burst(peer) as burst:
             call = self._calls.open(peer, "weights")
+            request = UnitRequest(
+                call.id, _wire_unit(wanted.unit), wanted.offset, CHUNK_BYTES, self._model, wanted.more
+            )
             try:
                 with trio.fail_after(PIECE_TIMEOUT_S):
-                    request = UnitRequest(
-                        id=call.id, unit=_wire_unit(unit), offset=offset, length=CHUNK_BYTES, model=self._model
-                    )
                     await self._messenger.send(peer, Lane.BULK, request)
-                    piece, total_bytes = _check(await call.answer(), peer, unit, offset, total_bytes)
+                    piece, total_bytes = _check(await call.answer(), peer, wanted)
                     burst.received_bytes += len(piece)
                     return piece, total_bytes
             except trio.TooSlowError:
-                raise PeerError(f"{peer} sent nothing of {unit} for {PIECE_TIMEOUT_S:.0f} s") from None
+                raise PeerError(f"{peer} sent nothing of {wanted.unit} for {PIECE_TIMEOUT_S:.0f} s") from None
             finally:
                 self._calls.end(call.id)
 
@@ -218,7 +248,7 @@ class UnitClient:
     async def fetch(self, store: PartialStore, unit: UnitName, peers: _Peers, *, outage_s: float = 0.0) -> None:
         """Fetch a unit into a store, resuming a partial one, and verify its digest.
 
-        See `from_any_peer` for ``peers`` and ``outage_s``. An expert is durable only after `PartialStore.sync`.
+        See `from_any_peer` for ``peers`` and ``outage_s``.
 
         Raises:
             PeerError: No peer supplied the unit with the right digest.
@@ -233,11 +263,7 @@ class UnitClient:
         self.transfers[unit] = transfer
         try:
             await self._receive(transfer, partial(store.append, unit))
-            await trio.to_thread.run_sync(partial(store.finish, unit, sync=unit.kind != "expert"))
-        except WireError:
-            if transfer.done_bytes == total_bytes:
-                self.disable_hub()  # the digest is wrong, and the hub may be the cause
-            raise
+            await trio.to_thread.run_sync(store.finish, unit)
         finally:
             del self.transfers[unit]
             store.pause(unit)
@@ -252,7 +278,9 @@ class UnitClient:
             """Repeatedly fetch the next unclaimed piece, and store it once all earlier pieces are stored."""
             try:
                 for offset in offsets:
-                    piece = await self.fetch_piece(transfer.peer, transfer.unit, offset, transfer.total_bytes)
+                    piece, _ = await self._fetch_piece(
+                        transfer.peer, _Range(transfer.unit, offset, transfer.total_bytes)
+                    )
                     while transfer.done_bytes < offset:
                         await stored.park()
                     await trio.to_thread.run_sync(append, offset, piece)
@@ -270,7 +298,7 @@ class UnitClient:
 
 
 async def from_any_peer[T](
-    unit: UnitName, peers: _Peers, fetch: Callable[[NodeId], Awaitable[T]], outage_s: float
+    unit: UnitName | str, peers: _Peers, fetch: Callable[[NodeId], Awaitable[T]], outage_s: float
 ) -> T:
     """Return the result of ``fetch`` for the first peer with which it succeeds.
 
@@ -305,8 +333,19 @@ async def from_any_peer[T](
     raise PeerError(f"{unit} could not be fetched from any peer: {problem}")
 
 
-def _check(answer: Decoded[Message], peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> _Piece:
+def _ranges_of(experts: ExpertSet, size_bytes: int) -> list[_Range]:
+    """Divide experts of one layer into pieces: a large one into several, and small ones several to a piece."""
+    per_piece = max(1, min(EXPERTS_PER_CHUNK_MAX, CHUNK_BYTES // size_bytes))
+    return [
+        _Range(UnitName.of_expert(first), offset, size_bytes, tuple(expert.index for expert in others))
+        for first, *others in batched(experts, per_piece)
+        for offset in range(0, size_bytes, CHUNK_BYTES)
+    ]
+
+
+def _check(answer: Decoded[Message], peer: NodeId, wanted: _Range) -> _Piece:
     """Return the piece in a reply, after checking that it is the requested one."""
+    unit, at, total_bytes, _ = wanted
     message = answer.message
     if isinstance(message, UnitLacking):
         raise PeerError(f"{peer} does not have {unit}")
@@ -316,7 +355,7 @@ def _check(answer: Decoded[Message], peer: NodeId, unit: UnitName, at: int, tota
     if total_bytes is not None and message.total_bytes != total_bytes:
         raise WireError(f"{peer} reports that {unit} has {message.total_bytes} bytes, not {total_bytes}")
     piece = answer.payload[0]
-    if len(piece) != min(CHUNK_BYTES, message.total_bytes - at):
+    if len(piece) != wanted.size_bytes(message.total_bytes):
         raise WireError(f"{peer} sent {len(piece)} bytes of {unit} at {at}, not what was asked for")
     return piece, message.total_bytes
 

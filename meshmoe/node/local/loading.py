@@ -14,6 +14,7 @@ import trio
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.modelfile import add_modelfile
 from meshmoe.core.errors import CapacityError, CheckpointError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import is_memory_limited
 from meshmoe.encoders.embedding import Embedder, memory_needed
@@ -252,7 +253,7 @@ async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions
     model = plan.model
     loader = Reloader(model, plan.files, plan.pool, conditions, engine.is_computing)
     loader.ahead = ahead
-    loader.plan(model.experts)
+    loader.plan(ExpertSet.of(model.experts))
     plan.pool.capacity_bytes = plan.needs.expert_bytes  # those beyond the memory are paged
     await trio.to_thread.run_sync(loader.announce_copy)
 

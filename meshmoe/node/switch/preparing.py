@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import msgspec
@@ -14,23 +15,24 @@ import trio
 
 from meshmoe.chat.tokenizers import template_problem
 from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, MeshmoeError, PeerError, cause
+from meshmoe.core.expert_sets import ExpertSet, ExpertSizes
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
-from meshmoe.mesh.gossip.messages import pack_bitmap
+from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
+from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
 from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
-from meshmoe.network.transfers.transfer import UnitClient
+from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
@@ -46,8 +48,8 @@ REPORT_S = 0.5
 
 _TURN_POLL_S = 0.05
 
-_EXPERTS_AT_ONCE = 4
-"""Experts that are fetched concurrently, so that the link stays busy while one is verified and written."""
+_BATCHES_AT_ONCE = 4
+"""Batches of experts that are fetched concurrently, so that the link stays busy while one is verified and written."""
 
 _TRIAL_MEMORY_FACTOR = 2
 """A trial load is skipped unless this many times the trunk's size is free, so that it cannot starve the old model."""
@@ -292,24 +294,45 @@ class Preparer:
     async def _fetch_experts(self, store: PartialStore) -> None:
         """Fetch this node's share. Experts that no peer supplies are left out, and the machine sees them missing."""
         experts = list(store.experts())
-        wanted = [number for number in self._share if number < len(experts) and not store.has_expert(experts[number])]
-        self._report(total_bytes=self._done_bytes + sum(store.expert_bytes(experts[number]) for number in wanted))
+        sizes = ExpertSizes({expert: store.expert_bytes(expert) for expert in experts})
 
-        def holders(number: int) -> list[NodeId]:
-            return self._peers_with(lambda one: int.from_bytes(one.stored, "little") >> number & 1)
+        def numbered(numbers: Iterable[int]) -> ExpertSet:
+            return sizes.experts & ExpertSet.of(experts[number] for number in numbers if number < len(experts))
 
-        async def fetch_some(numbers: Iterator[int]) -> None:
-            for number in numbers:
-                peers = partial(holders, number)
-                try:
-                    if peers():
-                        await self._client.fetch(store, UnitName.of_expert(experts[number]), peers)
-                except PeerError as error:
-                    logger.info("%s", error)
-                self._done_bytes += store.expert_bytes(experts[number])
+        wanted = numbered(self._share) - store.stored_experts()
+        self._report(total_bytes=self._done_bytes + sizes.bytes_of(wanted))
+        stored_by = lru_cache(maxsize=256)(lambda bitmap: numbered(unpack_bitmap(bitmap)))
+        busy = Counter[NodeId]()
 
-        remaining = iter(wanted)
+        def holders(batch: ExpertSet) -> list[NodeId]:
+            """Return the peers that have a batch, the least busy first."""
+            return sorted(self._peers_with(lambda one: batch <= stored_by(one.stored)), key=busy.__getitem__)
+
+        async def fetch_from(batch: ExpertSet, peer: NodeId) -> None:
+            first = batch.lowest()
+            busy[peer] += 1
+            try:
+                received = await self._client.fetch_experts(peer, batch, store.expert_bytes(first))
+            finally:
+                busy[peer] -= 1
+            contents = {expert.index: b"".join(pieces) for expert, pieces in received.items()}
+            await trio.to_thread.run_sync(store.put_experts, first.layer, contents)
+
+        async def fetch_some(batches: Iterator[ExpertSet]) -> None:
+            for batch in batches:
+                # No one peer may have all of a batch.
+                for part in [batch] if holders(batch) else sizes.batches(batch, 0):
+                    try:
+                        if holders(part):
+                            await from_any_peer(
+                                f"experts {part}", partial(holders, part), partial(fetch_from, part), 0.0
+                            )
+                    except PeerError as error:
+                        logger.info("%s", error)
+                self._done_bytes += sizes.bytes_of(batch)
+
+        remaining = sizes.batches(wanted, CUSTODY.batch_bytes)
         async with trio.open_nursery() as nursery:
-            for _ in range(_EXPERTS_AT_ONCE):
+            for _ in range(_BATCHES_AT_ONCE):
                 nursery.start_soon(fetch_some, remaining)
         await trio.to_thread.run_sync(store.sync)

@@ -14,7 +14,8 @@ from collections.abc import Callable, Collection
 import numpy as np
 import trio
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.units import format_duration
 from meshmoe.mesh.custody.rule import NodeRun
@@ -322,5 +323,5 @@ def _read(report: PlanReport) -> tuple[dict[NodeId, float | None], Contributions
     return report.worth_s, report.contributions
 
 
-def _names(experts: tuple[ExpertId, ...]) -> list[str]:
+def _names(experts: ExpertSet) -> list[str]:
     return [str(expert) for expert in experts]

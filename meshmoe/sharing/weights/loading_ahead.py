@@ -51,7 +51,7 @@ class ExpertsAhead:
         self._remaining.clear()
         with self._lock:
             self._is_stopped = True
-            self._loaded = {expert: self._loaded[expert] for expert in wanted if expert in self._loaded}
+            self._loaded = {expert: weights for expert, weights in self._loaded.items() if expert in wanted}
 
     def take(self, expert: ExpertId) -> Expert | None:
         """Hand an expert over, if it is loaded and its file has not changed since it was verified."""

@@ -7,16 +7,16 @@ mapped trunk is damaged stops, and packs that file again at its next start. `mes
 what the damaged weights have computed.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
-MiB/s, after which the node rests nine times as long. Damage on the disk shows only once the operating system has
-dropped its intact copy from the page cache.
+MiB/s, after the node has rested nine times as long as that takes. Damage on the disk shows only once the operating
+system has dropped its intact copy from the page cache.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, suppress
-from itertools import islice
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from itertools import batched, cycle, islice
 
 import trio
 
@@ -26,16 +26,17 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.store.unit_names import EXPERTS_DIRECTORY, UnitName
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
+from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 1.0
 
-_FILES_WHEN_IDLE = 1024
+_FILES_WHEN_IDLE = 256
 _FILES_WHEN_BUSY = 64
 """How many files' sizes and times are compared at each look."""
 
@@ -43,13 +44,13 @@ _READ_BYTES_PER_S = 16 << 20
 
 _REST_FACTOR = 9
 _REST_S_MIN = 10.0
-"""After it has read all files, a node rests this many times as long as that took, so that its disk can sleep."""
+"""Before it reads all files, a node rests this many times as long as that takes, so that its disk can sleep."""
 
 _RETRY_S_MAX = 60.0
 """The longest pause between attempts to read a file that is set aside, or to fetch a lost trunk."""
 
 _TRUNK = UnitName("trunk")
-_TRUNK_STEP_BYTES = 4 << 20
+_STEP_BYTES = 4 << 20
 
 
 class FileChecks:
@@ -83,6 +84,9 @@ class FileChecks:
         self._guard = guard
         self._on_damage = on_damage
         self._fetch = fetch
+        self._surprises = 0
+        self._surprised = trio.Event()
+        self._listed_ns: int | None = None
         self._mapped_trunk = [] if engine.model.native is None else engine.model.native.mapped_files
 
     async def run(self) -> None:
@@ -94,10 +98,8 @@ class FileChecks:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._guard.run)
             nursery.start_soon(self._compare_times)
-            nursery.start_soon(self._compare_trunk_times)
             nursery.start_soon(self._read_slowly)
             if (store := self._files.received) is not None:
-                nursery.start_soon(self._follow_store, store)
                 nursery.start_soon(self._recover, store)
 
     def _is_idle(self) -> bool:
@@ -110,70 +112,87 @@ class FileChecks:
 
     async def _check(self, experts: Iterable[ExpertId]) -> None:
         """Verify the files that some experts are computed from, if there are any, and those they were received in."""
-        damaged = dict[ExpertId, MappedFile]()
-        async with AsyncExitStack() as repair:
-            for expert in experts:
-                file = self._file_of(expert)
-                if file and not await trio.to_thread.run_sync(file.is_intact) and file is self._file_of(expert):
-                    logger.warning(
-                        "%s was damaged while in use, so recent responses may be wrong: replacing it", file.path
-                    )
-                    if not damaged:
-                        await repair.enter_async_context(self._guard.repairing())
-                    damaged[expert] = file
-                    self._on_damage(expert)
-                await trio.to_thread.run_sync(self._files.verify, UnitName.of_expert(expert))
+        files = {expert: self._file_of(expert) for expert in experts}
+
+        def find_damaged() -> dict[ExpertId, MappedFile]:
+            return {expert: file for expert, file in files.items() if file is not None and not file.is_intact()}
+
+        def verify_received() -> None:
+            for expert in files:
+                self._files.verify(UnitName.of_expert(expert))
+
+        found = await trio.to_thread.run_sync(find_damaged)
+        damaged = {expert: file for expert, file in found.items() if file is self._file_of(expert)}
+        async with self._guard.repairing() if damaged else nullcontext():
+            for expert, file in damaged.items():
+                logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", file.path)
+                self._on_damage(expert)
+            await trio.to_thread.run_sync(verify_received)
             for expert, file in damaged.items():
                 while self._file_of(expert) is file:  # noqa: ASYNC110
                     await trio.sleep(_LOOK_S / 50)
 
-    def _is_modified(self, expert: ExpertId) -> bool:
-        """Return whether an expert's mapped file has changed, or its stored one is gone. Blocks briefly."""
-        file = self._file_of(expert)
-        if file is not None and file.is_modified():
-            return True
-        return self._files.has(expert) and not self._files.disk_bytes(expert)
-
     async def _compare_times(self) -> None:
-        def modified(experts: list[ExpertId]) -> list[ExpertId]:
-            return list(filter(self._is_modified, experts))
-
+        """At each look, compare some files' sizes and times, and report to custody what the store has lost or found."""
+        experts: Iterator[ExpertId] = iter(())
+        trunk_batches = cycle(batched(self._mapped_trunk, _FILES_WHEN_BUSY))
         while True:
-            await trio.sleep(_LOOK_S)
-            experts = iter(self._pool.weights().keys())
-            while some := list(islice(experts, _FILES_WHEN_IDLE if self._is_idle() else _FILES_WHEN_BUSY)):
-                await self._check(await trio.to_thread.run_sync(modified, some))
-                await trio.sleep(_LOOK_S)
+            await next_beat(_LOOK_S)
+            count = _FILES_WHEN_IDLE if self._is_idle() else _FILES_WHEN_BUSY
+            some = list(islice(experts, count))
+            if len(some) < count:
+                experts = iter(self._pool.weights())
+            trunk_files = next(trunk_batches, ())
+            modified, modified_trunk = await trio.to_thread.run_sync(self._find_modified, some, trunk_files)
+            for file in modified_trunk:
+                await self._check_mapped_trunk(file)
+            if modified:
+                await self._check(modified)
+            await self._follow_store()
 
-    async def _compare_trunk_times(self) -> None:
-        def modified(files: list[MappedFile]) -> list[MappedFile]:
-            return [file for file in files if file.is_modified()]
+    def _find_modified(
+        self, experts: Sequence[ExpertId], trunk_files: Sequence[MappedFile]
+    ) -> tuple[list[ExpertId], list[MappedFile]]:
+        """Return those of some experts and files that have changed, and let the store notice deletions. Blocks."""
+        store = self._files.received
+        if store is not None and not (self._intake is not None and self._intake.is_busy):
+            listed_ns = 0
+            with suppress(OSError):
+                listed_ns = (store.directory / EXPERTS_DIRECTORY).stat().st_mtime_ns
+            if listed_ns != self._listed_ns:
+                self._listed_ns = listed_ns
+                store.forget_missing()
+        modified = [expert for expert in experts if (file := self._file_of(expert)) and file.is_modified()]
+        return modified, [file for file in trunk_files if file.is_modified()]
 
-        while self._mapped_trunk:
-            files = iter(self._mapped_trunk)
-            while some := list(islice(files, _FILES_WHEN_BUSY)):
-                await trio.sleep(_LOOK_S)
-                for file in await trio.to_thread.run_sync(modified, some):
-                    await self._check_mapped_trunk(file)
+    async def _follow_store(self) -> None:
+        """Report to custody what the store has lost or found, whichever read has shown it."""
+        store = self._files.received
+        if store is not None and store.surprises != self._surprises:
+            self._surprises = store.surprises
+            self._surprised.set()
+            if self._intake is not None:
+                await self._check(self._intake.report_changes())
 
     async def _read_slowly(self) -> None:
         files = self._files
         source = files.source
-        read_bytes = 0
+        has_trunk = files.is_from_peers or bool(source.table_bytes)
+        trunk_bytes = sum(file.size_bytes for file in self._mapped_trunk) + has_trunk * source.trunk_bytes
         while True:
-            await trio.sleep(max(_REST_S_MIN, _REST_FACTOR * read_bytes / _READ_BYTES_PER_S))
-            read_bytes = 0
-            for expert in source.experts():
-                if (files.is_from_peers and files.has(expert)) or self._file_of(expert) is not None:
-                    read_bytes += source.expert_bytes(expert)
-                    await self._pause_for(source.expert_bytes(expert))
-                    await self._check([expert])
+            await trio.sleep(_REST_S_MIN)
+            read_bytes = self._pool.used_bytes + trunk_bytes
+            await trio.sleep(max(0.0, _REST_FACTOR * read_bytes / _READ_BYTES_PER_S - _REST_S_MIN))
+            for layer in source.layers:
+                experts = (ExpertId(layer.ordinal, index) for index in range(layer.n_experts))
+                with_files = [one for one in experts if (files.is_from_peers and files.has(one)) or self._file_of(one)]
+                for some in batched(with_files, max(1, _STEP_BYTES // layer.expert_bytes)):
+                    await self._pause_for(len(some) * layer.expert_bytes)
+                    await self._check(some)
             for file in self._mapped_trunk:
-                read_bytes += file.size_bytes
                 await self._pause_for(file.size_bytes)
                 await self._check_mapped_trunk(file)
-            if files.is_from_peers or source.table_bytes:
-                read_bytes += source.trunk_bytes
+            if has_trunk:
                 await self._check_trunk()
 
     async def _pause_for(self, size_bytes: int) -> None:
@@ -192,33 +211,21 @@ class FileChecks:
     async def _check_trunk(self) -> None:
         source = self._files.source
         try:
-            for offset_bytes in range(0, source.trunk_bytes, _TRUNK_STEP_BYTES):
-                await self._pause_for(_TRUNK_STEP_BYTES)
-                await trio.to_thread.run_sync(source.read_verified, _TRUNK, offset_bytes, _TRUNK_STEP_BYTES)
+            for offset_bytes in range(0, source.trunk_bytes, _STEP_BYTES):
+                await self._pause_for(_STEP_BYTES)
+                await trio.to_thread.run_sync(source.read_verified, _TRUNK, offset_bytes, _STEP_BYTES)
         except CheckpointError as error:
             if source.table_bytes:
                 await self._guard.give_up()
                 raise CheckpointError(f"{error}; this node computes with that file, so start it again") from error
             logger.warning("%s", error)
 
-    async def _follow_store(self, store: PartialStore) -> None:
-        """Report to custody what the store has lost or found, whichever read has shown it."""
-        seen = 0
-        while self._intake is not None:
-            await trio.sleep(_LOOK_S / 4)
-            if store.surprises != seen:
-                seen = store.surprises
-                await self._check(self._intake.report_changes())
-
     async def _recover(self, store: PartialStore) -> None:
         """Try to read the units that are set aside, and fetch those that custody does not."""
         pause_s = _LOOK_S
-        seen = 0
         while True:
-            await trio.sleep(pause_s)
-            if store.surprises == seen:
-                continue
-            surprises = store.surprises
+            await self._surprised.wait()
+            self._surprised = trio.Event()
             for unit in store.set_aside():
                 with suppress(CheckpointError):
                     await trio.to_thread.run_sync(store.verify, unit)
@@ -226,7 +233,9 @@ class FileChecks:
             for unit in missing:
                 with suppress(MeshmoeError):
                     await self._fetch(store, unit)
-            is_over = not missing and not self._files.problem
-            pause_s = _LOOK_S if is_over else min(2 * pause_s, _RETRY_S_MAX)
-            if is_over:
-                seen = surprises
+            if missing or self._files.problem:
+                pause_s = min(2 * pause_s, _RETRY_S_MAX)
+                await trio.sleep(pause_s)
+                self._surprised.set()
+            else:
+                pause_s = _LOOK_S

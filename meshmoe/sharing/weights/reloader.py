@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal
 
 import trio
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
@@ -90,14 +90,14 @@ class Reloader:
         self._damaged: set[ExpertId] = set()
         self._woken = trio.Event()
 
-    def plan(self, wanted: Iterable[ExpertId]) -> None:
+    def plan(self, wanted: ExpertSet) -> None:
         """Take note of the experts that a new plan gives to this node."""
-        wanted = list(wanted)
         if self.ahead is not None:
             self.ahead.stop(wanted)
         before = self.conditions
-        counts = Counter(expert.layer for expert in wanted)
-        now = replace(before, planned=tuple(counts[layer] for layer in range(len(before.packed_bytes))))
+        layers = wanted.layers()
+        counts = tuple(layers.get(layer, 0).bit_count() for layer in range(len(before.packed_bytes)))
+        now = replace(before, planned=counts)
         self.conditions = now
         if now.compact_layers != before.compact_layers:
             logger.info("the experts of %d layers are kept compact, to fit in memory", len(now.compact_layers))

@@ -399,8 +399,6 @@ async def fetch_model(
             with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
                 await trio.to_thread.run_sync(write_whole, directory / NAME_FILE, name.encode())
             for unit in store.missing():
-                if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
-                    nursery.start_soon(unit_client.enable_hub, store, origin)
                 await unit_client.fetch(store, unit, peers, outage_s=_OUTAGE_S)
     except PeerError as error:
         raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to resume") from error

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 
 import trio
 
 from meshmoe.core.errors import CheckpointError, PeerError, WireError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.model.store.side_unit import SideUnit
@@ -20,7 +22,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import unit_name
 from meshmoe.transport.base import Parcel, start_unless_closed
-from meshmoe.transport.codec import Decoded
+from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import UnitChunk, UnitLacking, UnitRequest
 from meshmoe.transport.messenger import Messenger
 
@@ -97,29 +99,34 @@ class UnitServer:
     def _accept(self, parcel: Parcel, decoded: Decoded[UnitRequest]) -> None:
         request = decoded.message
         try:
-            unit = unit_name(request.unit)
+            units = _units_of(request)
         except WireError:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
             raise
         is_shared = request.model in (None, self._shared_digest)
         source = self._shared if is_shared else self._offered.get(request.model or "")
         has_mtp = is_shared and self.mtp is not None
-        if self._nursery is None or source is None or not (has_mtp if unit.kind == "mtp" else source.has_unit(unit)):
+        has_all = source is not None and (
+            has_mtp if request.unit.kind == "mtp" else _can_supply(source, units, request)
+        )
+        if self._nursery is None or source is None or not has_all:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
             self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
         else:
             self._serving[parcel.sender] += 1
-            start_unless_closed(self._nursery, self._serve, parcel.sender, request, source, unit)
+            start_unless_closed(self._nursery, self._serve, parcel.sender, request, source, units)
 
-    async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, unit: UnitName) -> None:
+    async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, units: Sequence[UnitName]) -> None:
+        unit = units[0]
+        experts = ExpertSet.of(one.expert_id for one in units if one.kind == "expert")
         try:
             mtp = self.mtp if unit.kind == "mtp" else None
             total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
             async with self._turns:
-                read = partial(source.read_verified, unit) if mtp is None else mtp.read
+                read = partial(_read, source, units) if mtp is None else mtp.read
                 piece = await trio.to_thread.run_sync(read, request.offset, request.length)
-                readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(unit))
+                readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(experts))
                 chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, readers)
                 with trio.fail_after(_SEND_TIMEOUT_S):
                     self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)
@@ -132,3 +139,21 @@ class UnitServer:
             self._serving[peer] -= 1
             if not self._serving[peer]:
                 del self._serving[peer]
+
+
+def _units_of(request: UnitRequest) -> list[UnitName]:
+    """Return the units that a request asks for. Raises `WireError` if one is not a possible unit."""
+    first = unit_name(request.unit)
+    return [first, *(UnitName(first.kind, first.name, first.layer, index) for index in request.more)]
+
+
+def _can_supply(source: WeightSource, units: Sequence[UnitName], request: UnitRequest) -> bool:
+    """Return whether a source has some units, and whether they fit into the requested length if there are several."""
+    if not all(map(source.has_unit, units)):
+        return False
+    return len(units) == 1 or len(units) * source.unit_bytes(units[0]) <= request.length
+
+
+def _read(source: WeightSource, units: Sequence[UnitName], offset_bytes: int, length_bytes: int) -> Frame:
+    pieces = [source.read_verified(unit, offset_bytes, length_bytes) for unit in units]
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)

@@ -37,7 +37,7 @@ def test_experts_are_added_and_evicted_within_the_budget():
     assert pool.experts() == {A: 60}
     assert pool.evict(A)
     assert not pool.evict(A)
-    assert changes == [PoolChange(A, True), PoolChange(A, False)]
+    assert changes == [PoolChange({A}, True), PoolChange({A}, False)]
     assert pool.changes == 2
 
 

@@ -246,11 +246,14 @@ RULES = {
         "short_burst",
     ),
     "needed-experts-are-fetched": Rule(
-        "mesh/custody/budget.py", "[Need(tuple(until_s))] if has_changed else []", "[]", "crashed_machine_first"
+        "mesh/custody/budget.py",
+        "[Need(self.experts)] if self.experts != before else []",
+        "[]",
+        "crashed_machine_first",
     ),
-    "silent-source-is-asked-last": Rule("mesh/custody/intake.py", "is_silent or survey", "survey", "does_not_answer"),
+    "silent-source-is-asked-last": Rule("mesh/custody/intake.py", "has_failed or (peer", "(peer", "does_not_answer"),
     "refused-weights-are-not-moving": Rule(
-        "mesh/custody/intake.py", "bool(intakes) and not is_refused", "bool(intakes)", "full_disk"
+        "mesh/custody/intake.py", "bool(self.running) and not is_refused", "bool(self.running)", "full_disk"
     ),
     "newcomer-keeps-first-experts": Rule(
         "mesh/placement/search/plan.py", "_fetched_first(mesh, others)", "others", "join_a_pipeline"

@@ -6,7 +6,6 @@ import pytest
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.virtual_clock import STILL_MAX, Clock, StandstillError
-from meshmoe.lab.sim.parts import Disk
 from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
@@ -131,15 +130,3 @@ def test_clog_holds_back_and_weights_queue():
         network.carry((B, C), lambda: arrived.append(clock.now), 1_000_000)
     clock.run_until(10.0)
     assert arrived == [5.0, 6.0]
-
-
-def test_disk_keeps_prefixes():
-    disk = Disk(1, {EXPERT: 100}, whole_model=False)
-    assert not disk.has(EXPERT)
-    disk.append(EXPERT, 0, 60)
-    with pytest.raises(AssertionError):
-        disk.append(EXPERT, 0, 40)
-    disk.append(EXPERT, 60, 40)
-    assert disk.whole_units() == {EXPERT}
-    disk.delete(EXPERT)
-    assert not disk.has(EXPERT)

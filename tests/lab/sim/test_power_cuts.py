@@ -13,7 +13,6 @@ from meshmoe.core.ids import NodeId
 from meshmoe.lab.sim.lifecycle import Household, machine
 from meshmoe.lab.sim.serving import Truth
 from meshmoe.mesh.gossip.roster import Roster
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.status.availability import Availability, OwnState
 
 DETECTED_S = 16
@@ -23,7 +22,7 @@ RESTORED_S_MAX = 400
 
 
 class Home:
-    """A household whose nodes keep a roster on their disks, as `RosterDriver` and `Inventory` do."""
+    """A household whose nodes keep a roster on their disks, as `RosterDriver` does."""
 
     def __init__(self, seed):
         self.rng = Random(seed)
@@ -44,7 +43,6 @@ class Home:
         for _ in range(0, seconds, 2):
             self.household.wait(2.0)
             for node in self.running():
-                node.mesh.publish(Stored(layer_bitmaps(node.disk.whole_units())))
                 views = node.mesh.gossip.view.nodes
                 self.rosters[node.name].observe(views, self.world.clock.now)
                 node.mesh.publish(self.rosters[node.name].news(views))
@@ -61,7 +59,7 @@ class Home:
 
     def own(self, node):
         has_served = (node.name, node.generation) in self.has_served
-        return OwnState(frozenset(node.disk.whole_units()), node.custody.lost, has_served=has_served, can_page=True)
+        return OwnState(node.disk.stored, node.custody.lost, has_served=has_served, can_page=True)
 
     def problem(self, node):
         return self.availability(node).problem(node.mesh.gossip.view.nodes, self.own(node), self.world.clock.now)
@@ -106,9 +104,9 @@ def test_a_node_says_that_it_is_ready_exactly_when_a_request_is_served(seed):
         for node in home.running():
             _, needs = home.availability(node).needs(node.mesh.gossip.view.nodes, home.own(node).on_disk)
             assert sorted(needs) == sorted(off)
-            running = set().union(*(one.disk.whole_units() for one in home.running()))
+            running = set().union(*(one.disk.stored for one in home.running()))
             for name in off:
-                assert needs[name] == len(set(disks[name].whole_units()) - running)
+                assert needs[name] == len(set(disks[name].stored) - running)
                 assert (f"{name} (last seen" in str(home.problem(node))) == bool(needs[name])
     assert home.is_served()
 

@@ -7,7 +7,6 @@ import pytest
 
 from meshmoe.lab.sim.lifecycle import MODEL, Household, machine
 from meshmoe.lab.sim.serving import Truth
-from meshmoe.mesh.custody.events import UnitFailed
 
 pytestmark = pytest.mark.slow
 
@@ -167,10 +166,7 @@ def test_a_machine_with_a_full_disk_does_not_keep_a_slow_one_in_use():
     mesh = household(*[machine(0.56, disk_slower=6)] * 3, joining="b")
     mesh.settle()
     mesh.start("c")
-    full = mesh.world.nodes["c"]
-    while full.custody is None:
-        mesh.wait(0.001)
-    full.custody._opened = lambda expert: full.custody.feed(UnitFailed(expert, "the disk is full"))
+    mesh.world.nodes["c"].disk.is_full = True
     mesh.wait(30.0)
     assert not mesh.world.nodes["a"].is_moving
     mesh.world.truth.slowdowns["b"] = 12.0

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.commands import sim
 from meshmoe.lab.sim import InvariantError, run_seed
 from meshmoe.mesh.custody import machine as custody_machine
-from meshmoe.mesh.custody.context import planned_slots
-from meshmoe.mesh.custody.records import Memory
+from meshmoe.mesh.custody.guardians import planned_slots
+from meshmoe.mesh.custody.memory import Memory
 from meshmoe.mesh.custody.rule import CustodyRule
 from meshmoe.mesh.gossip.store import Replica, Store
 from meshmoe.mesh.membership.table import MemberTable
@@ -79,22 +79,20 @@ def overlook_gaps(self, delta):
     return changed, False
 
 
-def reserve_without_room(self, expert, size_bytes, *, overdraw=False):
+def reserve_without_room(self, experts, *, overdraw=False):
     """Custody that promises room that it does not have."""
-    if expert not in self._taken:
-        self._taken[expert] = size_bytes
-        self.taken_bytes += size_bytes
-    return True
+    self.admitted |= experts
+    self.taken_bytes += self._sizes.bytes_of(experts)
+    return experts
 
 
-def hold_oneself_for_the_guardian(expert_bytes, capacity_bytes, slots, planned):
+def hold_oneself_for_the_guardian(sizes, capacity_bytes, slots, planned):
     """Custody whose nodes never come to see the same plan; each names itself last."""
-    right = planned_slots(expert_bytes, capacity_bytes, slots, planned)
-    me = list(capacity_bytes)[-1]
-    guardians = {
-        expert: (me, *[node for node in named if node != me])[: len(named)] for expert, named in right.guardians.items()
-    }
-    return right.__class__(guardians, right.missing_bytes)
+    plan = planned_slots(sizes, capacity_bytes, slots, planned)
+    me = list(capacity_bytes)[-1] if capacity_bytes else "nobody"
+    plan.first = {me: plan.covered[0]}
+    plan.guarded = {me: plan.covered[0]}
+    return plan
 
 
 PLANTED = {

@@ -120,27 +120,6 @@ def test_a_wrong_name_and_no_network_are_one_line_each(tmp_path: Path) -> None:
     assert said.read_text().count("\n") == later.read_text().count("\n") == 1
 
 
-@pytest.mark.slow
-def test_another_machine_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
-    repository = tmp_path / "repository"
-    make_tiny_checkpoint("qwen3_moe", repository)
-    with open_hub(repository) as hub:
-        first, said = join(hub, tmp_path / "first")
-        wait_for("check it: ", first, said)
-        token = token_of(tmp_path / "first")
-        before = len(hub.gets("model.safetensors"))
-        second, told = join(hub, tmp_path / "second", REPO, "--peer", token)
-        wait_for("check it: ", second, told)
-        deadline_s = time.monotonic() + 60
-        while len(hub.gets("model.safetensors")) < before + 2 and time.monotonic() < deadline_s:
-            time.sleep(0.1)
-        assert len(hub.gets("model.safetensors")) >= before + 2, told.read_text()
-        assert "come from peers" not in told.read_text()
-        for process in (second, first):
-            process.send_signal(signal.SIGINT)
-            process.wait(60)
-
-
 def test_experts_from_the_hub_are_those_of_the_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     repository = tmp_path / "repository"
     make_tiny_checkpoint("qwen3_moe", repository)

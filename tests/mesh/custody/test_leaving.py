@@ -2,9 +2,9 @@
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.mesh.custody.context import DEFAULT
-from meshmoe.mesh.custody.events import HandOver, HandOverEnded, LoadUnit, OnDisk, Want
-from meshmoe.mesh.custody.messages import ClaimAnswers, ClaimQuestions, Question, Standing
-from tests.mesh.custody.support import Alone, view
+from meshmoe.mesh.custody.events import HandOver, HandOverEnded, Want
+from meshmoe.mesh.custody.messages import ClaimAnswer, ClaimQuestion
+from tests.mesh.custody.support import Alone, claim_entries, some, view
 
 E0 = ExpertId(0, 0)
 
@@ -16,31 +16,22 @@ def custodian():
     return node
 
 
-def answers(node):
-    return [(one.slot, one.epoch) for _, message in node.sent(ClaimAnswers) for one in message.answers]
-
-
-def answer_yes(node, peer, slot, epoch):
-    number = node.sent(ClaimQuestions)[-1][1].questions[0].number
-    node.hear(peer, ClaimAnswers(9, [Standing(0, 0, slot, number, epoch)]))
-
-
 def test_who_leaves_answers_that_its_claims_stand_no_more():
     """Otherwise a peer would drop its copy, and the node would then leave with the last one."""
     node = custodian()
-    node.hear("a", ClaimQuestions(7, [Question(0, 0, 0, 1)]))
+    node.hear("a", ClaimQuestion(7, 1, 0, some(0).bitmaps()))
     node.feed(HandOver())
-    node.hear("a", ClaimQuestions(7, [Question(0, 0, 0, 2)]))
-    assert answers(node) == [(0, 1), (0, None)]
-    assert node.machine.custody == {E0: 0}, "it keeps its promise to those who need not know that it made one"
+    node.hear("a", ClaimQuestion(7, 2, 0, some(0).bitmaps()))
+    assert [answer.claims for _, answer in node.sent(ClaimAnswer)] == [(claim_entries({0: 0}, 1)[0],), ()]
+    assert node.custody == {E0: 0}, "it keeps its promise to those who need not know that it made one"
 
 
 def test_what_a_leaver_keeps_is_vacant_to_others():
     node = Alone(1, capacity=1)
     node.see(view("a", capacity=1, claims={0: 0}, state="leaving"))
     node.wait(DEFAULT.grace_s)
-    assert node.machine.custody == {E0: 0}
-    assert node.told()[0] > view("a", claims={0: 0}).claims[0][0], "a greater claim, by which the leaver is relieved"
+    assert node.custody == {E0: 0}
+    assert node.told()[0] == 2 * 2, "a greater claim, by which the leaver is relieved"
 
 
 def test_who_leaves_lets_go_when_it_has_heard_of_the_greater_claim():
@@ -48,20 +39,19 @@ def test_who_leaves_lets_go_when_it_has_heard_of_the_greater_claim():
     node.see(view("a", capacity=1))
     node.feed(HandOver())
     node.see(view("a", capacity=1, claims={0: 0}, epoch=2))
-    answer_yes(node, "a", 0, 2)
+    node.answer(2)
     assert node.of(HandOverEnded) == [HandOverEnded()]
 
 
-def test_who_leaves_takes_nothing_that_was_on_its_way():
+def test_who_leaves_claims_nothing_that_was_on_its_way():
     node = Alone(1, capacity=5, on_disk=())
     node.see(view("a", claims={0: 0}), view("b", claims={0: 1}))
-    node.feed(Want((E0,)))
+    node.feed(Want(some(0)))
     assert node.machine.intakes == 1
     node.feed(HandOver())
-    assert node.machine.intakes == 0
-    node.feed(OnDisk(frozenset([E0])))
+    node.complete(node.fetches[0])
     node.wait(60)
-    assert node.machine.custody == {} and not node.of(LoadUnit)
+    assert node.custody == {}
     assert node.of(HandOverEnded) == [HandOverEnded()]
 
 
@@ -70,9 +60,9 @@ def test_who_leaves_is_relieved_in_any_slot_where_others_think_one_enough():
     node = custodian()
     node.see(view("a", capacity=2, claims={0: 1}), view("b", capacity=2))
     node.feed(HandOver())
-    assert node.machine.context.slots(E0) == 2
+    assert E0 in node.machine.context.doubled
     node.wait(2 * DEFAULT.leave_idle_s)
-    answer_yes(node, "a", 1, 1)
+    node.answer(1)
     assert node.of(HandOverEnded) == [HandOverEnded()]
 
 
@@ -116,4 +106,4 @@ def test_a_leaving_node_reports_the_experts_that_fit_nowhere_else():
     node.feed(HandOver())
     node.wait(DEFAULT.leave_idle_s)
     assert node.of(HandOverEnded) == [HandOverEnded(((E0, "no other node has room for it"),))]
-    assert node.machine.custody == {E0: 0}, "it keeps its promise until it ends"
+    assert node.custody == {E0: 0}, "it keeps its promise until it ends"

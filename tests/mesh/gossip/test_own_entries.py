@@ -48,7 +48,7 @@ def test_equal_values_cost_nothing():
 def test_holdings_are_urgent_and_load_is_not():
     bench = Bench(A, B)
     assert sent(bench.do(Publish((Load(1, 1),)))) == []
-    for values in ((Holdings.of(0, [1]),), (Claims.of(0, {1: 1}),), (NodeInfo("leaving", HERE, "x"),)):
+    for values in ((Holdings.of(0, [1]),), (Claims(0, (b"\x02",)),), (NodeInfo("leaving", HERE, "x"),)):
         effects = bench.do(Publish(values))
         assert {e.peer for e in effects} == {A, B}
         assert all(message.urgent for message in sent(effects))

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.gossip.messages import (
@@ -23,11 +24,9 @@ from meshmoe.mesh.gossip.messages import (
     key_of,
     pack,
     pack_bitmap,
-    pack_numbers,
     pack_rates,
     unpack,
     unpack_bitmap,
-    unpack_numbers,
 )
 
 HERE = Endpoints("10.0.0.1", 7000, 7001, 7002)
@@ -37,7 +36,7 @@ VALUES = [
     Links([Link("b", 1200, 60_000_000), Link("c", 300)]),
     Agreement(bytes(range(16))),
     Holdings.of(3, [0, 5, 31]),
-    Claims.of(3, {0: 1, 5: 300, 31: 2**40}),
+    Claims(3, (b"\x01", b"", b"\x20\0\0\x80")),
     Demand.of(3, [0.0, 1.5, 0.0, 200.0, 0.0]),
 ]
 KEYS = ["node", "load", "links", "agreement", "holdings/3", "claims/3", "demand/3"]
@@ -48,17 +47,6 @@ def test_bitmaps(indices):
     packed = pack_bitmap(indices)
     assert list(unpack_bitmap(packed)) == sorted(indices)
     assert len(packed) == (max(indices) // 8 + 1 if indices else 0)
-
-
-@given(st.lists(st.integers(0, 2**63 - 1)))
-def test_numbers(numbers):
-    assert list(unpack_numbers(pack_numbers(numbers))) == numbers
-
-
-@pytest.mark.parametrize("data", [b"\x80", b"\xff" * 10, b"\x01\x80"])
-def test_broken_numbers(data):
-    with pytest.raises(ValueError, match="number"):
-        list(unpack_numbers(data))
 
 
 @given(st.floats(RATE_UNIT, 350_000))
@@ -83,7 +71,7 @@ def test_values_survive_packing(value, key):
 
 def test_contents_come_back():
     assert Holdings.of(3, [5, 0, 31]).indices() == [0, 5, 31]
-    assert Claims.of(3, {31: 7, 0: 1}).epoch_of() == {0: 1, 31: 7}
+    assert Claims.of(3, [b"\x01", b"\x05", b""]) == Claims(3, (b"\x01", b"\x05"))
     assert [RATES[byte] for byte in Demand.of(0, [0.0, 2.0, 0.0]).rates] == [0.0, pytest.approx(2.0, rel=0.045)]
 
 
@@ -96,7 +84,7 @@ def test_contents_come_back():
         ("load/3", pack(Load(1, 1))),
         ("holdings", pack(Holdings.of(3, [1]))),
         ("holdings/4", pack(Holdings.of(3, [1]))),  # the value says another layer than the key
-        ("claims/3", pack(Claims(3, b"\x03", b"\x01"))),  # two experts, one epoch
+        ("claims/3", pack(Claims(3, (b"\x01",) * 55))),  # an epoch beyond the limit
         ("agreement", msgspec.msgpack.encode([b"short"])),
         ("node", pack(NodeInfo("serving", HERE, "x"))[:-1]),
         ("weather", b"\x90"),  # a key of a later software version
@@ -128,8 +116,8 @@ def test_values_are_compact():
 
 def test_an_expert_that_comes_or_goes_is_announced_with_its_layer():
     news = HoldingsNews()
-    assert news.of_one(ExpertId(0, 1), True) == [Holdings.of(0, [1])]
-    assert news.of_one(ExpertId(0, 4), True) == [Holdings.of(0, [1, 4])]
-    assert news.of_one(ExpertId(0, 4), True) == []
-    assert news.of_one(ExpertId(3, 2), False) == []
-    assert news.of_one(ExpertId(0, 4), False) == [Holdings.of(0, [1])]
+    first = ExpertSet.of([ExpertId(0, 1), ExpertId(0, 4)])
+    assert news.of(first) == [Holdings.of(0, [1, 4])]
+    assert news.of(first) == []
+    assert news.of(first | {ExpertId(3, 2)}) == [Holdings.of(3, [2])]
+    assert news.of(first.first(1)) == [Holdings.of(0, [1]), Holdings.of(3, [])]

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import Agreement, Claims, Demand, Holdings, Link, Links, Load, NodeInfo
+from meshmoe.mesh.gossip.messages import Agreement, Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
 from meshmoe.mesh.gossip.messages import key_of as key
 from meshmoe.mesh.gossip.store import View, holder_digest
 
@@ -48,16 +48,12 @@ def test_holders_follow_holdings():
     assert view.held() == set()
 
 
-def test_the_prevailing_claim_comes_first():
-    view = shown(A, B, C)
-    put(view, A, Claims.of(1, {4: 2}))
-    put(view, B, Claims.of(1, {4: 7, 5: 1}))
-    put(view, C, Claims.of(1, {4: 7}))
-    assert view.claims(ExpertId(1, 4)) == [(7, C), (7, B), (2, A)]
-    put(view, C, Claims.of(1, {}))
-    view.hide(B)
-    assert view.claims(ExpertId(1, 4)) == [(2, A)]
-    assert view.claims(ExpertId(1, 5)) == []
+def test_a_node_has_claimed_the_experts_whose_number_is_not_zero():
+    view = shown(A)
+    put(view, A, Claims(1, (pack_bitmap([4]), pack_bitmap([4, 5]))))
+    assert view.nodes[A].claimed == {ExpertId(1, 4), ExpertId(1, 5)}
+    put(view, A, Claims(1))
+    assert not view.nodes[A].claimed
 
 
 def test_a_later_run_starts_empty():
@@ -139,7 +135,7 @@ def test_the_index_is_what_one_would_build_from_scratch(taken):
             put(view, node, Holdings.of(layer, indices))
             holds[node, layer] = indices
         else:
-            put(view, node, Claims.of(layer, dict.fromkeys(indices, 3)))
+            put(view, node, Claims.of(layer, [pack_bitmap(indices)] * 2))
             claims[node, layer] = indices
     expected = {}
     for (node, layer), indices in sorted(holds.items()):
@@ -147,12 +143,9 @@ def test_the_index_is_what_one_would_build_from_scratch(taken):
             expected.setdefault(ExpertId(layer, index), []).append(node)
     assert view.held() == expected.keys()
     assert all(view.holders(expert) == tuple(sorted(nodes)) for expert, nodes in expected.items())
-    for layer in range(3):
-        for index in range(21):
-            claimants = sorted(
-                (node for (node, at), held in claims.items() if at == layer and index in held), reverse=True
-            )
-            assert view.claims(ExpertId(layer, index)) == [(3, node) for node in claimants]
+    for node, shown_node in view.nodes.items():
+        claimed = {ExpertId(layer, index) for layer in range(3) for index in claims.get((node, layer), ())}
+        assert shown_node.claimed == claimed
 
 
 @given(st.permutations([(A, 0, [1]), (A, 1, [2, 9]), (B, 0, [1, 30]), (C, 2, [])]))

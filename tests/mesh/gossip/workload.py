@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from random import Random
 
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, Load, NodeInfo
+from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
 from tests.mesh.membership.virtual import VirtualNet, VirtualNode
 
 
@@ -52,7 +52,7 @@ class Workload:
         info = NodeInfo("serving", node.endpoints, "0.1.0", "a" * 40, 10**9, 120, 80_000)
         values = [info, Load(10**8, 9 * 10**8)]
         for layer, experts in enumerate(held):
-            values += [Holdings.of(layer, experts), Claims.of(layer, dict.fromkeys(experts, 3))]
+            values += [Holdings.of(layer, experts), Claims.of(layer, [pack_bitmap(experts)] * 2)]
         self._net.tell(node, Publish(tuple(values)))
         self._net.at(self._rng.random(), lambda: self._second(node, 0))
 
@@ -80,4 +80,6 @@ class Workload:
             self._held[giver.node][layer].discard(expert)
             for node in (taker, giver):
                 held = self._held[node.node][layer]
-                self._net.tell(node, Publish((Holdings.of(layer, held), Claims.of(layer, dict.fromkeys(held, 4)))))
+                self._net.tell(
+                    node, Publish((Holdings.of(layer, held), Claims.of(layer, [b"", b"", pack_bitmap(held)])))
+                )

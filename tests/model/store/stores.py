@@ -85,3 +85,18 @@ def map_small_experts(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr(engine_plan, "DISK_FREE_BYTES", 0)
     monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 0)
+
+
+def watch_received(monkeypatch: pytest.MonkeyPatch) -> list[UnitName]:
+    """Return a list that gets each unit that a store receives from now on."""
+    units = []
+    begin = PartialStore.begin
+    receiving = PartialStore.receiving
+
+    def note_expert(store, expert, content):
+        units.append(UnitName.of_expert(expert))
+        return receiving(store, expert, content)
+
+    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: units.append(unit) or begin(store, unit))
+    monkeypatch.setattr(PartialStore, "receiving", note_expert)
+    return units

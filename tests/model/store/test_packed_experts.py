@@ -236,9 +236,7 @@ def test_experts_share_one_sync(stored, monkeypatch):
     monkeypatch.setattr(system, "sync_directory", lambda _: None)
     monkeypatch.setattr(system, "sync_files", batches.append)
     for unit in units:
-        store.begin(unit)
-        store.append(unit, 0, stored.checkpoint.read_unit(unit, 0, 1 << 30))
-        store.finish(unit, sync=False)
+        store.put_experts(0, {unit.index: stored.checkpoint.read_unit(unit, 0, 1 << 30)})
         stored.model.load_expert(store, unit.expert_id)
     assert not any(map(store.is_safe, units))
     store.sync()

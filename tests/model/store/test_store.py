@@ -335,7 +335,7 @@ def test_a_lack_of_disk_space_is_noticed_before_the_transfer(checkpoint, tmp_pat
     tensor = msgspec.structs.replace(manifest.trunk.tensors[0], shape=(huge_bytes // 4,))
     trunk = msgspec.structs.replace(manifest.trunk, tensors=(tensor,), size_bytes=huge_bytes)
     store = PartialStore(tmp_path / "store", msgspec.structs.replace(manifest, trunk=trunk))
-    with pytest.raises(CapacityError, match=r"the trunk needs 32.0 TiB more in .*; free some space"):
+    with pytest.raises(CapacityError, match=r"no space for the trunk: 32.0 TiB more are needed in .*; free some space"):
         store.begin(TRUNK)
 
 
@@ -347,7 +347,7 @@ def test_weights_leave_disk_space_for_the_nodes_state(store, monkeypatch, tmp_pa
     monkeypatch.setattr(incoming, "free_disk_space", lambda _, wanted_bytes: SPARE_BYTES + 2 * size_bytes)
     first, second, third = (UnitName("expert", "", 0, index) for index in range(3))
     assert (store.begin(first), store.begin(second)) == (0, 0)
-    with pytest.raises(CapacityError, match=r"expert 0/2 needs .* more in .*, where 0 B are free; free some space"):
+    with pytest.raises(CapacityError, match=r"expert 0/2: .* more are needed in .*, where 0 B are free; free some"):
         store.begin(third)
     store.delete(first)
     assert store.begin(third) == 0

@@ -13,11 +13,14 @@ import psutil
 import pytest
 from PIL import Image
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.system import system
 from meshmoe.engine.encoder_gpus import EncoderGpus
 from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.mesh.custody.events import Intake
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
+from meshmoe.transport.messages import UnitRequest
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.node.local.serving_support import until
@@ -197,10 +200,9 @@ async def test_a_transfer_ends_when_its_model_falls_asleep(tiny, tmp_path):
         store = b.model_source.store
         await until(lambda: not b.worker.custody.intake.is_busy)
         expert = next(expert for expert in store.experts() if not store.has_expert(expert))
-        b.worker.custody.intake._feed = lambda _: None  # Custody has not asked for it, and would abandon it.
-        b.worker.custody.intake.open(expert)
+        a.network.messenger._handlers[UnitRequest] = lambda *_: None
+        b.worker.custody.intake.start(Intake(ExpertSet.of([expert]), "a"))
         await until(lambda: UnitName.of_expert(expert) in b.network.unit_client.transfers)
-        assert any(path.endswith(".bin.part") for path in held(store.directory))
         await client.post("/api/generate", json={"model": a.model_name, "keep_alive": 0})
         await until(lambda: a.phase == b.phase == "asleep")
         assert held(store.directory / "experts") == []

@@ -70,5 +70,5 @@ def test_whether_every_expert_has_a_holder_follows_every_change():
     assert lacking() == "none"
     view.hide(OTHER)
     assert lacking() == "2"
-    peers.lost.update(experts)
+    peers.lost |= set(experts)
     assert "2 of 3" in str(coverage.problem(int)), "a node that has yet to say what it has may have them"

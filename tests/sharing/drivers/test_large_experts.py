@@ -8,10 +8,10 @@ import msgspec
 import pytest
 import trio
 
-from meshmoe.model.store.partial import PartialStore
+from meshmoe.mesh.custody.intake import Intakes
 from meshmoe.node import readiness
 from meshmoe.sharing.drivers.custody import driver
-from tests.model.store.stores import map_small_experts, small_gguf
+from tests.model.store.stores import map_small_experts, small_gguf, watch_received
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 
 PROMPT = (5, 6, 7)
@@ -49,11 +49,18 @@ def test_a_restart_fetches_nothing_and_a_request_outlives_a_holder_that_is_not_k
             return tokens
 
     plans = trio.run(first)
-    fetched = []
-    begin = PartialStore.begin
-    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit) or begin(store, unit))
+    fetched = watch_received(monkeypatch)
     assert [trio.run(second)] == trio.run(written_alone, model, [PROMPT], [GREEDY])
     assert len(fetched) <= 1, "custody may use the one place that a plan leaves free"
+
+
+def load_only_for_requests(monkeypatch):
+    next_batch = Intakes.next_batch
+
+    def only_urgent(*arguments, is_urgent):
+        return next_batch(*arguments, is_urgent=True) if is_urgent else None
+
+    monkeypatch.setattr(Intakes, "next_batch", only_urgent)
 
 
 @pytest.mark.slow
@@ -69,9 +76,7 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
                 while a.worker.pool.used_bytes > a.worker.custody.budget.memory_bytes or not a.worker.warm:
                     await trio.sleep(0.05)
             await mesh.settle()
-            # With no intakes left for the repair, only a request can bring an expert back.
-            context = a.worker.custody.machine.context
-            context.config = replace(context.config, loads_max=0, lone_loads_max=0)
+            load_only_for_requests(monkeypatch)
             await mesh.remove(b)
             with trio.fail_after(60):
                 while not a.worker.coverage.lacking():
@@ -86,8 +91,7 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
 def test_a_starting_node_serves_with_only_the_experts_that_a_request_calls(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     monkeypatch.setattr(readiness, "_ON_DEMAND_BYTES_MIN", 0)
-    on_demand = replace(driver.CUSTODY, loads_max=0, lone_loads_max=0)  # only a request loads an expert
-    monkeypatch.setattr(driver, "CUSTODY", on_demand)
+    load_only_for_requests(monkeypatch)
     model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
     short = msgspec.structs.replace(GREEDY, max_tokens=1)
 

@@ -15,7 +15,7 @@ from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.sharing.drivers.custody import spare_experts
 from meshmoe.sharing.drivers.custody.spare_experts import surplus
 from meshmoe.sharing.weights import reloader
-from tests.model.store.stores import map_small_experts, small_gguf
+from tests.model.store.stores import map_small_experts, small_gguf, watch_received
 from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.sharing.weights.one_copy_support import PROMPT, until
@@ -36,9 +36,7 @@ def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_p
     model = tmp_path / "t-qwen3"
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     kept = PartialStore.open(directory).stored_experts()
-    fetched = []
-    begin = PartialStore.begin
-    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit.expert_id) or begin(store, unit))
+    fetched = watch_received(monkeypatch)
 
     async def run():
         async with open_test_mesh(tmp_path) as mesh:
@@ -50,14 +48,14 @@ def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_p
 
     (expected,) = trio.run(written_alone, model, [PROMPT], [GREEDY])
     assert trio.run(run) == expected
-    assert kept.isdisjoint(fetched)
+    assert kept.isdisjoint(unit.expert_id for unit in fetched)
     assert {path.suffix for path in directory.glob("experts/*")} == {".packed"}
     assert not list(tmp_path.glob("cache/packed/*/*"))
     damaged = directory / "experts/002-001.packed"
     damaged.write_bytes(bytes(64) + damaged.read_bytes()[64:])
     fetched.clear()
     assert trio.run(run) == expected
-    assert fetched == [ExpertId(2, 1)]
+    assert [unit.expert_id for unit in fetched] == [ExpertId(2, 1)]
     assert "expert 2/1 in" in caplog.text
 
 
@@ -197,7 +195,7 @@ def test_a_packed_copy_stays_for_as_long_as_another_node_uses_it(tmp_path, monke
 )
 def test_a_packed_copy_is_announced_once_or_not_made(tmp_path, monkeypatch, caplog, origin, option, has_copy):
     map_small_experts(monkeypatch)
-    caplog.set_level("INFO", reloader.__name__)
+    caplog.set_level("INFO", "meshmoe")
     model = small_gguf(tmp_path / "m.gguf", "Q4_0")
     (tmp_path / ORIGIN_FILE).write_text(origin)
 

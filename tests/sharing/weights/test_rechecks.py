@@ -14,7 +14,7 @@ import trio
 from meshmoe.model.store import incoming
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
-from meshmoe.sharing.weights import rechecks, unit_intake
+from meshmoe.sharing.weights import rechecks
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.sharing.weights.one_copy_support import PROMPT, until
@@ -33,7 +33,6 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
     monkeypatch.setattr(rechecks, "_REST_S_MIN", 0.1)
-    monkeypatch.setattr(unit_intake, "_PARTIAL_KEPT_S", 0.5)
     model = small_gguf(tmp_path / "m.gguf", "Q4_K_M")
 
     async def live():
@@ -55,7 +54,7 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
 
             def is_repaired():
                 is_held = all(len(node.worker.custody.machine.custody) == len(experts) for node in (a, b))
-                return is_held and not set(files()) & set(damaged) and not abandoned.exists()
+                return is_held and not set(files()) & set(damaged)
 
             def has_intact_trunk():
                 with suppress(FileNotFoundError):  # the node deletes the damaged one in another thread
@@ -67,8 +66,6 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
             trunk = store.directory / "trunk.bin"
             intact = trunk.read_bytes()
             flip_silently(trunk)
-            abandoned = store.directory / "experts/000-000.bin.part"
-            abandoned.write_bytes(b"abandoned")
             await until(is_repaired)
             await until(has_intact_trunk)
             texts = [await written(b, PROMPT, GREEDY)]

@@ -8,6 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.model.store.forms import Conditions, Form, form_of
@@ -54,7 +55,7 @@ class Node:
         self.pool.replace(expert, self.reloader.load(expert))
 
     def follow(self, wanted):
-        self.reloader.plan(wanted)
+        self.reloader.plan(ExpertSet.of(wanted))
         for expert in EXPERTS:
             if expert not in wanted:
                 self.pool.evict(expert)

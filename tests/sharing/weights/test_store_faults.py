@@ -17,6 +17,7 @@ import trio
 import trio.testing
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError, cause
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.system.base import System
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -24,15 +25,7 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models import packers
 from meshmoe.lab.models import tiny as tiny_models
 from meshmoe.lab.models.packers import gptq, pack_checkpoint
-from meshmoe.mesh.custody.events import (
-    PieceArrived,
-    RequestPiece,
-    UnitDamaged,
-    UnitFailed,
-    UnitLoaded,
-    UnitOpened,
-    UnitsSynced,
-)
+from meshmoe.mesh.custody.events import Damaged, Intake, IntakeEnded, Synced
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.durability import Unsynced
 from meshmoe.model.store.expert_store import open_expert_store
@@ -138,7 +131,8 @@ class Life:
         self.pool = ExpertPool(1 << 30)
         self.files = open_expert_store(self.store, self.model.files)
         self.intake = ExpertIntake(self.files, self.pool, self, self.load_expert, self.feed)
-        self.intake.on_disk()
+        self.intake.report_changes()
+        self.incoming = NO_EXPERTS
         self.transfers.clear()
         self.pacer = WeightPacer()
         self.disk.failure_rate = self.rng.choice([0, 0, 0.02, 0.1])
@@ -163,31 +157,21 @@ class Life:
     def load_expert(self, expert):
         return self.model.load_expert(self.store, expert, compact=self.is_compact)
 
-    async def fetch_piece(self, peer, unit, offset, total_bytes):
-        self.promised.discard(unit.expert_id)  # a peer has it
-        return self.weights.published[unit.expert_id][offset:]
-
-    def disable_hub(self) -> None:
-        pass
+    async def fetch_experts(self, peer, experts, size_bytes):
+        self.promised -= set(experts)  # a peer has them
+        return {expert: [self.weights.published[expert]] for expert in experts}
 
     def feed(self, event) -> None:
         self.seen[type(event)] += 1
         match event:
-            case UnitOpened() if event.offset_bytes < event.total_bytes:
-                self.intake.request(RequestPiece(event.expert, NodeId("peer"), event.offset_bytes, 1 << 20))
-            case UnitOpened():
-                self.intake.load(event.expert)
-            case PieceArrived():
-                self.intake.store(event.expert, event.offset)
-                self.intake.load(event.expert)
-            case UnitLoaded(is_durable=True):
-                self.promised.add(event.expert)
-            case UnitsSynced():
+            case IntakeEnded():
+                self.incoming -= event.intake.experts
+                self.promised.update(event.loaded - event.unsynced)
+                self.seen["failures"] += event.loaded != event.intake.experts
+            case Synced():
                 self.promised.update(event.experts)
-            case UnitFailed():
-                self.intake.abandon(event.expert)
-            case UnitDamaged():
-                self.pool.evict(event.expert)
+            case Damaged():
+                self.pool.evict(*event.experts)
 
     # -- steps
 
@@ -195,8 +179,11 @@ class Life:
         for unit in self.store.set_aside():
             with suppress(CheckpointError):
                 self.store.verify(unit)
-        if expert not in self.pool:
-            self.intake.open(expert)
+        is_stored = self.store.has_expert(expert)
+        alike = (one for one in EXPERTS if one.layer == expert.layer and self.store.has_expert(one) == is_stored)
+        if batch := ExpertSet.of(one for one in alike if one not in self.pool) - self.incoming:
+            self.incoming |= batch
+            self.intake.start(Intake(batch, None if is_stored else NodeId("peer")))
 
     async def change_form(self, expert: ExpertId) -> None:
         self.is_compact = self.rng.random() < 0.3
@@ -211,18 +198,17 @@ class Life:
             self.promised.discard(expert)
             self.pool.evict(expert)
             if self.rng.random() < 0.5:
-                await self.intake.delete(expert, self.files.drop)
+                await self.intake.delete(ExpertSet.of([expert]))
 
     async def prepare_switch(self, expert: ExpertId) -> None:
         """Store an expert ahead, as for the mesh's next model."""
-        unit = UnitName.of_expert(expert)
+        if self.store.has_expert(expert):
+            return
         with suppress(MeshmoeError):
-            offset = self.store.begin(unit)
-            self.store.append(unit, offset, await self.fetch_piece(None, unit, offset, 0))
-            self.store.finish(unit, sync=False)
+            self.promised.discard(expert)  # a peer has it
+            self.store.put_experts(expert.layer, {expert.index: self.weights.published[expert]})
             self.store.sync()
             self.promised.add(expert)
-        self.store.pause(unit)
 
     async def clean(self, _: ExpertId) -> None:
         shutil.rmtree(self.cache, ignore_errors=True)
@@ -231,7 +217,7 @@ class Life:
 def live(weights: Weights, directory: Path, seeds: range, monkeypatch) -> Counter:
     """Run some lives without threads and in virtual time. Returns how often each kind of event occurred."""
 
-    async def inline(function, *arguments):
+    async def inline(function, *arguments, limiter=None):
         await trio.lowlevel.checkpoint()
         return function(*arguments)
 
@@ -254,7 +240,7 @@ def live(weights: Weights, directory: Path, seeds: range, monkeypatch) -> Counte
 def test_no_claimed_expert_is_lost_and_no_wrong_byte_is_returned(kind, tiny, tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     seen = live(Weights(kind, tiny, tmp_path, monkeypatch), tmp_path, range(SEEDS), monkeypatch)
-    assert all(seen[what] for what in ("cuts", UnitLoaded, UnitsSynced, UnitFailed))
+    assert all(seen[what] for what in ("cuts", IntakeEnded, Synced, "failures"))
 
 
 @pytest.mark.parametrize("removed", [(Unsynced, "has"), (System, "sync_files")], ids=["no wait", "no sync"])

@@ -1,21 +1,21 @@
-"""A unit comes in pieces: from one peer after the other, and from the hub where that is faster."""
+"""A unit or a batch of experts comes in pieces, from one peer after the other."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from meshmoe.core.errors import CheckpointError, PeerError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers import transfer
 from meshmoe.network.transfers.calls import CallTable
-from meshmoe.network.transfers.hub_units import TransferTimes
 from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.transport.messages import CHUNK_BYTES
 from meshmoe.transport.messenger import Messenger
 from tests.transport.memory import MemoryHub
 from tests.transport.support import A, B, C, trio_test
@@ -97,13 +97,13 @@ async def test_a_peer_that_dies_in_the_middle_is_replaced_and_nothing_is_fetched
 
 
 @trio_test
-async def test_pieces_that_custody_requests_report_their_rate(checkpoint):
+async def test_overlapping_requests_report_their_rate(checkpoint):
     total = checkpoint.unit_bytes(TRUNK)
     async with client_of(b=Disk(checkpoint)) as client:
         async with trio.open_nursery() as nursery:
             for _ in range(transfer.BURST_PIECES_MAX + 3):
-                nursery.start_soon(client.fetch_piece, B, TRUNK, 0, total)
-        await client.fetch_piece(B, TRUNK, total - 10, total)
+                nursery.start_soon(client._request, B, transfer._Range(TRUNK, 0, total))
+        await client._request(B, transfer._Range(TRUNK, total - 10, total))
     assert sorted(told[:2] for told in client.rates) == [(B, 3 * PIECE), (B, transfer.BURST_PIECES_MAX * PIECE)]
 
 
@@ -123,37 +123,58 @@ async def test_pieces_of_a_wrong_length_are_refused(checkpoint, store, monkeypat
             await client.fetch(store, TRUNK, lambda: (B,))
 
 
-@pytest.mark.parametrize("is_hub_faster", [True, False])
+def layer_of(checkpoint):
+    return ExpertSet.of(checkpoint.experts()).in_layer(1)
+
+
+async def fetch_layer(client, checkpoint, peer):
+    """Fetch the experts of a layer, and check them."""
+    experts = layer_of(checkpoint)
+    received = await client.fetch_experts(peer, experts, checkpoint.expert_bytes(experts.lowest()))
+    expected = {expert: bytes(checkpoint.read_expert_unit(expert)) for expert in experts}
+    assert {expert: b"".join(pieces) for expert, pieces in received.items()} == expected
+
+
+@pytest.mark.parametrize("experts_per_piece", [0.3, 1, 3.5, 100])
 @trio_test
-async def test_the_trunk_comes_from_the_hub_where_that_is_faster(checkpoint, store, is_hub_faster):
-    offsets = []
-
-    class Hub:
-        pace = TransferTimes()
-
-        async def read(self, unit, offset, length):
-            offsets.append(offset)
-            return checkpoint.read_unit(unit, offset, length)
-
-    peer = Disk(checkpoint)
-    async with client_of(b=peer) as client:
-        client._hub = Hub()
-        client._hub.pace.expected_s = lambda: 0.001 if is_hub_faster else 1.0
-        client._pace.expected_s = lambda: 0.05
-        await client.fetch(store, TRUNK, lambda: (B,))
-    assert content(store) == checkpoint.read_unit(TRUNK, 0, checkpoint.unit_bytes(TRUNK))
-    assert (bool(offsets), bool(peer.offsets)) == (is_hub_faster, not is_hub_faster)
+async def test_a_batch_takes_as_many_requests_as_its_bytes_need(checkpoint, monkeypatch, experts_per_piece):
+    experts = layer_of(checkpoint)
+    piece_bytes = int(experts_per_piece * checkpoint.expert_bytes(experts.lowest()))
+    monkeypatch.setattr(transfer, "CHUNK_BYTES", min(piece_bytes, CHUNK_BYTES))
+    async with client_of(b=Disk(checkpoint)) as client:
+        requests = []
+        request = client._request
+        monkeypatch.setattr(client, "_request", lambda *asked: requests.append(asked) or request(*asked))
+        await fetch_layer(client, checkpoint, B)
+        assert not client.transfers
+    assert len(experts) / experts_per_piece <= len(requests) <= 1.5 * len(experts) / experts_per_piece + 1
 
 
-def test_a_source_is_tried_with_one_piece_and_then_judged_by_its_time_and_its_queue():
-    async def main():
-        times = TransferTimes()
-        assert times.expected_s() == 0
-        with times.measured():
-            assert times.expected_s() == float("inf")
-            await trio.sleep(3.0)
-        assert times.expected_s() == 3.0
-        with times.measured():
-            assert times.expected_s() == 6.0
+@trio_test
+async def test_a_batch_that_has_failed_halfway_is_continued_by_another_peer(checkpoint):
+    def lacking(*_):
+        raise CheckpointError("deleted")
 
-    trio.run(main, clock=MockClock(autojump_threshold=0))
+    first = Disk(checkpoint, 10, lacking)
+    second = Disk(checkpoint)
+    whole = Disk(checkpoint)
+    async with client_of(b=first, c=second, d=whole) as client:
+        with pytest.raises(PeerError, match="b does not have expert 1/"):
+            await fetch_layer(client, checkpoint, B)
+        await fetch_layer(client, checkpoint, C)
+        await fetch_layer(client, checkpoint, "d")
+        assert not len(client.calls)
+        assert not any(credit.in_flight for credit in client._credits.values())
+    assert len(second.offsets) <= len(whole.offsets) - (10 - transfer.CREDIT)
+
+
+@trio_test
+async def test_a_request_for_more_than_a_piece_is_refused(checkpoint):
+    experts = layer_of(checkpoint)
+    first, *others = experts
+    wanted = transfer._Range(UnitName.of_expert(first), 0, None, tuple(expert.index for expert in others))
+    disk = Disk(checkpoint)
+    async with client_of(b=disk) as client:
+        with pytest.raises(PeerError, match="does not have"):
+            await client._request(B, wanted)
+    assert not disk.offsets

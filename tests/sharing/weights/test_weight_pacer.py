@@ -1,25 +1,20 @@
 """Background transfers take only a share of the time while either end decodes. The clock is virtual."""
 
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from meshmoe.core.errors import PeerError
-from meshmoe.mesh.custody.events import RequestPiece, Want
+from meshmoe.core.expert_sets import NO_EXPERTS
 from meshmoe.mesh.pace import RECHECK_S, SHARE, SMALL_BYTES
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.network.transfers.credit import CREDIT, PIECE_TIMEOUT_S
 from meshmoe.network.transfers.pacing import WeightPacer
-from meshmoe.network.transfers.transfer import CREDIT, PIECE_TIMEOUT_S
-from meshmoe.sharing.weights.unit_intake import ExpertIntake
-from meshmoe.transport.messages import CHUNK_BYTES
-from tests.mesh.custody.support import Alone, view
+from tests.mesh.custody.support import some
 
 PIECES = 40
-TRUNK = UnitName("trunk")
-MANIFEST = UnitName("manifest")
+TRUNK = NO_EXPERTS
+NEEDED = some(3)
 
 
 def run(main):
@@ -92,7 +87,7 @@ def test_a_piece_leaves_the_line_as_soon_as_a_request_waits_for_it():
     began_s = []
 
     async def last_in_line():
-        async with pacer.piece("a", MANIFEST, SMALL_BYTES):
+        async with pacer.piece("a", NEEDED, SMALL_BYTES):
             began_s.append(trio.current_time())
 
     async def main():
@@ -101,7 +96,7 @@ def test_a_piece_leaves_the_line_as_soon_as_a_request_waits_for_it():
             await trio.sleep(1.0)
             nursery.start_soon(last_in_line)
             await trio.sleep(0.5)
-            pacer.is_needed = lambda unit: unit == MANIFEST
+            pacer.is_needed = lambda experts: experts == NEEDED
             pacer.queue.release_urgent()
 
     run(main)
@@ -141,42 +136,6 @@ def test_the_line_dissolves_when_decoding_ends_even_if_its_first_piece_has_stall
                 return trio.current_time()
 
     assert 1.0 <= run(main) <= 1.0 + RECHECK_S
-
-
-def test_a_source_that_does_not_answer_does_not_keep_experts_from_arriving():
-    """Custody requests late pieces again, so the line would grow faster than it moves."""
-    count = 12
-    size_bytes = 2 * CHUNK_BYTES
-    node = Alone(count, capacity=10**6, on_disk=(), sizes=dict.fromkeys(range(count), size_bytes))
-    node.see(*(view(name, capacity=10**6, copies=range(count)) for name in ("silent", "working")))
-    node.feed(Want(tuple(node.experts)))
-    pacer = pacer_of(decodes=True)
-
-    async def fetch_piece(peer, unit, offset, total_bytes):
-        async with pacer.piece(peer, unit, CHUNK_BYTES):
-            if peer == "silent":
-                await trio.sleep(PIECE_TIMEOUT_S)
-                raise PeerError("no answer")
-            await trio.sleep(0.01)
-            return bytes(CHUNK_BYTES)
-
-    async def main():
-        files = SimpleNamespace(is_from_peers=False, source=SimpleNamespace(unit_bytes=lambda _: size_bytes))
-        intake = ExpertIntake(files, None, SimpleNamespace(transfers={}, fetch_piece=fetch_piece), None, node.feed)
-        requested = 0
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(intake.run)
-            while trio.current_time() < 3 * PIECE_TIMEOUT_S:
-                await trio.sleep(0.5)
-                node.wait(0.5)
-                for request in node.of(RequestPiece)[requested:]:
-                    requested += 1
-                    intake.request(request)
-            nursery.cancel_scope.cancel()
-
-    run(main)
-    assert "silent" in {request.peer for request in node.of(RequestPiece)}
-    assert len(node.machine.resident) == count
 
 
 def test_a_slow_link_is_not_taken_for_a_stalled_source():

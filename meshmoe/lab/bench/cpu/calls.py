@@ -189,7 +189,7 @@ async def _two_nodes(directory: Path, model: Path) -> AsyncIterator[Node]:
                 calm = 0
                 while calm < _CALM_LOOKS:  # weight transfers would compete with the calls
                     await trio.sleep(0.5)
-                    moves = custody.machine.intakes or custody.machine.questions
+                    moves = custody.machine.intakes or custody.machine.asked
                     calm = calm + 1 if _lacking(node) and not moves else 0
             gc.freeze()  # as `meshmoe join` does
             yield node

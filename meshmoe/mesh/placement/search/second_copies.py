@@ -1,7 +1,7 @@
 """Makes room in a plan for the second copies that custody insists on.
 
 If a mesh has memory for two copies of the model, custody gives every expert two holders, whatever the plan says
-(`meshmoe.mesh.custody.context.planned_slots`). It takes the memory from third copies in any layer. A few missing
+(`meshmoe.mesh.custody.guardians.planned_slots`). It takes the memory from third copies in any layer. A few missing
 experts then cost each of those layers a round trip, so the plan had better give up whole layers by itself.
 """
 

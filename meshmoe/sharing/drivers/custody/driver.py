@@ -1,18 +1,17 @@
 """Drives the custody state machine: feeds it gossip, messages and results, and carries out its effects in order.
 
-One task handles events in batches. It processes all queued events in a thread, writes the state to disk once if needed
-(`CustodyFile`), and only then carries out the effects, as `meshmoe.mesh.custody.events` requires. Thousands of experts
-or a slow disk therefore delay custody and nothing else on the node.
+One task handles events in batches. It gives all queued events to the machine, and writes the state to disk
+(`CustodyFile`) on a thread, so that a slow disk delays custody and nothing else on the node.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 
 import trio
 
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.system import system
@@ -21,38 +20,32 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
 from meshmoe.mesh.custody.events import (
-    AbandonUnit,
     Adopted,
     CustodyEffect,
     CustodyEvent,
     Drop,
     Dropped,
-    Found,
     HandOver,
     HandOverEnded,
     HandOverProgress,
-    LoadUnit,
+    HubChanged,
+    Intake,
     Lost,
-    OpenUnit,
     Persist,
-    PieceArrived,
     PublishClaims,
     Released,
-    RequestPiece,
-    StorePiece,
     ViewChanged,
 )
-from meshmoe.mesh.custody.machine import CustodyMachine, Move
+from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.gossip.messages import Claims
-from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.membership.events import Received, Send, Tick
+from meshmoe.mesh.membership.events import Received, Send
 from meshmoe.mesh.placement.planner import Follow
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.forms import Conditions
 from meshmoe.network.network import Network
+from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.custody.history import CustodyHistory
 from meshmoe.sharing.drivers.custody.inventory import Inventory
@@ -62,16 +55,13 @@ from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
 from meshmoe.status.availability import Availability
 from meshmoe.status.schema import LeaveProgress
-from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 
 logger = logging.getLogger(__name__)
 
 _INBOX_MAX = 4096
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
-
-_EFFECTS_AT_ONCE = 64
-"""The effects that are carried out before other tasks get a turn. They take a few milliseconds."""
 
 _PLAN_S_MAX = SETTINGS.first_plan_s_max + SETTINGS.search_s_max
 """The longest that a starting node waits for its first plan."""
@@ -82,18 +72,10 @@ def now_s() -> float:
     return system.uptime_s()
 
 
-def _latest_claims(effects: Iterable[CustodyEffect]) -> list[Claims]:
-    """Return each layer's last entry that some effects publish. It replaces the earlier ones."""
-    entries = (claims for effect in effects if isinstance(effect, PublishClaims) for claims in effect.claims)
-    return list({claims.layer: claims for claims in entries}.values())
-
-
 class CustodyDriver(CustodyInputs):
     """Connects a `CustodyMachine` to the network, the disk and the expert pool.
 
     Attributes:
-        moves: Migrations in progress as of the last batch. This is a copy, as the machine may be running in its thread.
-        stranded: Experts that other nodes should fetch from this node's disk; also a copy.
         files: The experts' files.
         intake: Fetches, stores and loads the experts.
         reloader: Keeps each expert in the right form, and replaces damaged ones.
@@ -129,15 +111,13 @@ class CustodyDriver(CustodyInputs):
         sizes = {expert: model.expert_bytes[expert.layer] for expert in model.experts}
         digest = source.manifest.model_digest
         state = file.state_for(digest, node_run.node)
-        machine = CustodyMachine(CUSTODY, node_run, digest, sizes, pool.capacity_bytes, state, now_s())
+        machine = CustodyMachine(CUSTODY, node_run, digest, ExpertSizes(sizes), pool.capacity_bytes, state, now_s())
         super().__init__(machine, self.feed, maps=maps)
-        self.moves: list[Move] = []
-        self.stranded: tuple[ExpertId, ...] = ()
         self.history = CustodyHistory(network.peers)
         self.leaving = HandOverWatch()
         self.settled = 0
-        self.held_before: frozenset[ExpertId] = frozenset()
-        self._inbox: deque[CustodyEvent] = deque()
+        self.held_before = NO_EXPERTS
+        self._inbox: list[CustodyEvent] = []
         self._woken = trio.Event()
         self._follows = trio.Event()
         self._planned: Follow | None = None
@@ -145,7 +125,7 @@ class CustodyDriver(CustodyInputs):
         conditions = conditions or conditions_of(model, self.files, pool.capacity_bytes, can_page=maps)
         self.reloader = Reloader(model, self.files, pool, conditions, is_computing, lambda: self.has_needs)
         self.intake = ExpertIntake(self.files, pool, network.unit_client, self.reloader.load, self.feed)
-        self.feed(self.intake.on_disk())
+        self.intake.report_changes()
         part = source.source.architecture.part
         self.availability = Availability(node_run.node, digest, sizes, part, network.peers.roster)
         self._inventory = Inventory(network, self.availability)
@@ -154,13 +134,14 @@ class CustodyDriver(CustodyInputs):
             network.messenger.on(message_type, self._received)
 
     @property
-    def on_disk(self) -> frozenset[ExpertId]:
+    def on_disk(self) -> ExpertSet:
         """Experts that are on this node's disk."""
         return self.intake.stored
 
-    async def delete(self, expert: ExpertId) -> bool:
-        """Delete an expert from this node's store, unless it is in use. Returns whether it is gone."""
-        return await self.intake.delete(expert, self.files.drop)
+    def use_hub(self, hub: HubUnits | None) -> None:
+        """Fetch the experts that no node has from a hub, or with None, report them as lost."""
+        self.intake.hub = hub
+        self.feed(HubChanged(hub is not None))
 
     def feed(self, event: CustodyEvent) -> None:
         """Queue an event for the machine."""
@@ -172,18 +153,15 @@ class CustodyDriver(CustodyInputs):
         if planned != self._planned:
             self.settled = self.settled + 1
             self._planned = planned
-            wants = tuple(sorted(planned.wants, key=lambda expert: expert not in self.held_before))
-            self.take_plans(wants, planned.holders)
+            self.take_plans(planned.held, self.held_before)
             self._pool.capacity_bytes = self.budget.pool_bytes
-            self.reloader.plan(wants)
+            self.reloader.plan(self.wanted)
             self._follows.set()
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Load experts next, because a request cannot reach any holder of them. The node must be able to page."""
-        restarts = self._network.restarts
-        needed = [expert for expert in experts if expert in self.on_disk or not restarts.brings_back(expert)]
-        self.take_needs(needed, trio.current_time())
-        self.intake.hurry(needed)
+        brought_back = self._network.restarts.brought_back() - self.on_disk
+        self.take_needs(ExpertSet.of(experts) - brought_back, trio.current_time())
         self._network.pacer.queue.release_urgent()
 
     def leave(self) -> None:
@@ -218,67 +196,44 @@ class CustodyDriver(CustodyInputs):
                 self._woken = trio.Event()
                 with trio.move_on_after(max(0.0, self.machine.next_deadline() - now_s())):
                     await self._woken.wait()
-            events = list(self._inbox) or [Tick()]
-            self._inbox = deque()
-            effects, self.moves, self.stranded = await trio.to_thread.run_sync(self._replan, events)
+            events = self._inbox
+            self._inbox = []
+            effects = self.machine.handle(events, now_s())
             self.budget.admit(self.machine.context.memory)
             self._pool.capacity_bytes = self.budget.pool_bytes
-            if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
-                await trio.to_thread.run_sync(self._file.write, states[-1])  # it includes the earlier ones
-            if claims := _latest_claims(effects):
-                self._network.gossip.publish(*claims)
-            for count, effect in enumerate(effects, start=1):
-                self._carry_out(effect)
-                if count % _EFFECTS_AT_ONCE == 0:
-                    await trio.lowlevel.checkpoint()
-            for event in events:
-                if isinstance(event, PieceArrived):
-                    self.intake.forget_piece(event.expert, event.offset)
-
-    def _replan(self, events: Iterable[CustodyEvent]) -> tuple[list[CustodyEffect], list[Move], tuple[ExpertId, ...]]:
-        """Handle a batch of events. Runs in a thread, because thousands of experts take a good part of a second."""
-        effects = self.machine.handle_all(events, now_s())
-        return effects, self.machine.moves, self.machine.stranded
+            for effect in effects:
+                await self._carry_out(effect)
+            await trio.lowlevel.checkpoint()
 
     async def _follow_view(self) -> None:
-        """Pass every change in the other nodes' gossip state to the machine."""
-        peers = self._network.peers
-        seen: dict[NodeId, NodeView] | None = None
+        """Pass every change in the other nodes' gossip state to the machine. Only the latest view is of use."""
         while True:
-            others = self._network.restarts.views()
-            if others != seen:
-                seen = others
-                self.feed(ViewChanged(others))
-            await peers.wait_changed()
+            self._inbox = [event for event in self._inbox if not isinstance(event, ViewChanged)]
+            self.feed(ViewChanged(self._network.restarts.views()))
+            await self._network.peers.wait_changed()
 
     async def _each_second(self) -> None:
         while True:
-            await next_beat(1.0)
-            self.keep_current(self._pool, trio.current_time())
+            await self._network.activity.next_beat(1.0)
+            self.keep_current(trio.current_time())
             self._inventory.update(self.on_disk)
 
-    def _carry_out(self, effect: CustodyEffect) -> None:
+    async def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:
-            case Persist() | PublishClaims():
-                pass  # _work has done these for the whole batch
+            case Persist(state=state):
+                await trio.to_thread.run_sync(self._file.write, state)
+            case PublishClaims(claims=claims):
+                self._network.gossip.publish(*claims)
             case Send(peer=peer, message=message):
                 self._network.messenger.try_post(peer, Lane.CONTROL, message)
-            case OpenUnit(expert=expert):
-                self.intake.open(expert)
-            case RequestPiece():
-                self.intake.request(effect)
-            case StorePiece(expert=expert, offset=offset):
-                self.intake.store(expert, offset)
-            case LoadUnit(expert=expert):
-                self.intake.load(expert)
-            case AbandonUnit(expert=expert):
-                self.intake.abandon(expert)
-            case Drop(expert=expert):
-                self._pool.evict(expert)  # running calls keep their own references to the weights
-                self.feed(Dropped(expert))
+            case Intake():
+                self.intake.start(effect)
+            case Drop(experts=experts):
+                self._pool.evict(*experts)  # running calls keep their own references to the weights
+                self.feed(Dropped(experts))
             case HandOverProgress() | HandOverEnded():
                 self.leaving.record(effect)
-            case Adopted() | Released() | Lost() | Found():
+            case Adopted() | Released() | Lost():
                 self.history.record(effect)
 
     def _received(self, parcel: Parcel, decoded: Decoded[Message]) -> None:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from meshmoe.core.errors import ExpertUnavailableError
-from meshmoe.core.ids import ExpertId
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.network import Network
 from meshmoe.status.availability import Availability, OwnState
 
@@ -24,16 +24,16 @@ class Inventory:
     def __init__(self, network: Network, availability: Availability) -> None:
         self._network = network
         self._availability = availability
-        self._published: frozenset[ExpertId] | None = None
+        self._published: ExpertSet | None = None
         self._is_outage_logged = False
 
-    def update(self, on_disk: frozenset[ExpertId]) -> None:
+    def update(self, on_disk: ExpertSet) -> None:
         """Publish the experts on disk, forget the members that left and are replaced, and log an outage once."""
-        if on_disk is not self._published:
+        if on_disk != self._published:
             self._published = on_disk
             before = self._network.gossip.view.nodes[self._network.peers.node].stored or Stored(())
             with suppress(ValueError):  # Over 60,000 experts do not fit. Peers then go by the resident ones.
-                self._network.gossip.publish(replace(before, experts=layer_bitmaps(on_disk)))
+                self._network.gossip.publish(replace(before, experts=on_disk.bitmaps()))
         peers = self._network.peers
         views = peers.view.nodes
         if self._availability.is_self_sufficient(views):

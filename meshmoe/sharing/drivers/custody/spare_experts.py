@@ -11,9 +11,11 @@ import logging
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import batched
 
 import trio
 
+from meshmoe.core.expert_sets import ExpertSet, union
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -29,6 +31,9 @@ LOOK_S = 5.0
 
 QUIET_S = 20.0
 """How long no weights must have moved before spares are deleted. A plan often changes again soon after a change."""
+
+
+_DELETED_AT_ONCE = 64
 
 
 def surplus(sizes: Mapping[ExpertId, int], copies: Callable[[ExpertId], int], kept_bytes: float) -> list[ExpertId]:
@@ -87,10 +92,10 @@ class SpareExperts:
                 with suppress(OSError):  # the directory was removed
                     await self._trim(is_quiet=trio.current_time() >= changed_s + QUIET_S)
 
-    def _spares(self) -> frozenset[ExpertId]:
-        return self._custody.on_disk.difference(self._pool.weights(), self._custody.wanted)
+    def _spares(self) -> ExpertSet:
+        return self._custody.on_disk - self._custody.machine.resident - self._custody.wanted
 
-    def _measure(self, experts: frozenset[ExpertId]) -> dict[ExpertId, int]:
+    def _measure(self, experts: ExpertSet) -> dict[ExpertId, int]:
         return {expert: self._store.disk_bytes(expert) for expert in experts}
 
     async def _trim(self, *, is_quiet: bool) -> None:
@@ -98,18 +103,19 @@ class SpareExperts:
         kept_bytes: float = self.size_bytes + usage.free - reserved_disk_bytes(usage.total)
         if is_quiet:
             kept_bytes = min(kept_bytes, self._share * self._pool.used_bytes)
+        if self.size_bytes <= kept_bytes:
+            return
         deleted_bytes = 0
-        for expert in surplus(self._sizes, self._copies, kept_bytes):
+        kept = self._kept_by_others()
+        chosen = surplus(self._sizes, lambda one: len(self._peers.view.holders(one)) if one in kept else 0, kept_bytes)
+        for some in batched(chosen, _DELETED_AT_ONCE):
             # Deleting thousands takes seconds, in which a peer may fail.
-            if self._copies(expert) and expert not in self._pool and await self._custody.delete(expert):
-                deleted_bytes += self._sizes.pop(expert)
+            gone = await self._custody.intake.delete(ExpertSet.of(some) & self._kept_by_others())
+            deleted_bytes += sum(self._sizes.pop(expert) for expert in gone)
         if deleted_bytes:
             self.size_bytes -= deleted_bytes
             logger.info("deleted %s of spare experts that other nodes keep", format_size(deleted_bytes))
 
-    def _copies(self, expert: ExpertId) -> int:
-        """Return the number of other holders of an expert, or 0 unless a healthy and staying node has it in custody."""
-        view = self._peers.view
-        serving = self._peers.serving()
-        is_kept = any(node in serving and not serving[node].suspect for _, node in view.claims(expert))
-        return len(view.holders(expert)) if is_kept else 0
+    def _kept_by_others(self) -> ExpertSet:
+        """Return the experts that a healthy and staying node has in custody."""
+        return union(view.claimed for view in self._peers.serving().values() if not view.suspect)
