@@ -37,7 +37,7 @@ from starlette.requests import Request
 from torch import Tensor
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import selection_of, use_embedder
+from meshmoe.api.models import modelfile_for, selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
@@ -49,7 +49,6 @@ from meshmoe.chat.formats.modelfile import context_tokens_of
 from meshmoe.encoders.embedding.embedder import Embeddings, Scores
 from meshmoe.encoders.embedding.inputs import Limit
 from meshmoe.encoders.embedding_files.description import TOKENS_MAX
-from meshmoe.node.local.catalog import modelfile_of
 
 _INPUTS_MAX = 2048
 """The most inputs or documents in one request, as in OpenAI's API."""
@@ -224,9 +223,7 @@ async def rerank(request: Request) -> JsonResponse:
 async def _modelfile_tokens(request: Request) -> int | None:
     """Return ``num_ctx`` of the selected model's Modelfile, if any. Raises `CheckpointError` if that is damaged."""
     entry = selection_of(request).entry
-    if entry is None or not (entry.is_ollamas or entry.modelfile):
-        return None
-    modelfile = entry.modelfile or await trio.to_thread.run_sync(modelfile_of, entry)
+    modelfile = None if entry is None else await modelfile_for(entry)
     return None if modelfile is None else context_tokens_of(modelfile)
 
 

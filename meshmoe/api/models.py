@@ -15,6 +15,8 @@ from functools import partial
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+import msgspec
+import trio
 from starlette.requests import Request
 
 from meshmoe.api.request_state import state_of
@@ -25,11 +27,13 @@ from meshmoe.chat.formats.modelfile import modelfile_in, with_modelfile
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.encoders.embedding import Embedder
+from meshmoe.library.listing import ModelRow, list_models
 from meshmoe.model.kinds import ModelKind
+from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.served_model import ServedModel
-from meshmoe.status.schema import LocalModelStatus
+from meshmoe.status.schema import NodeStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
 
@@ -43,17 +47,30 @@ def registry_of(request: Request) -> ModelRegistry:
     return registry
 
 
-async def local_models(request: Request) -> list[LocalModelStatus]:
-    """List the local models of the whole mesh. Each appears once, on the node that would answer for it.
+async def offered_models(request: Request) -> list[ModelRow]:
+    """List the models that requests may name, after a new search of the disk. The default one comes first."""
+    registry = registry_of(request)
+    rows = [row for row in list_models(await status_for_listing(request)) if row.is_offered]
+    return sorted(rows, key=lambda row: row.full_name != registry.default_name)
+
+
+async def status_for_listing(request: Request) -> NodeStatus:
+    """Return the node's status with the models that are on its disk now.
 
     The bundled test model cannot chat, so it is listed only if it has been asked for or if there is no other.
     """
     registry = registry_of(request)
     await registry.refresh()
-    first: dict[str, LocalModelStatus] = {}
-    for model in registry.status():
-        first.setdefault(model.name, model)
-    return list(first.values()) or await registry.bundled_status()
+    local = registry.status() or await registry.bundled_status()
+    status: NodeStatus = request.app.state.service.status()
+    return msgspec.structs.replace(status, local_models=local)
+
+
+async def modelfile_for(entry: CatalogEntry) -> Modelfile | None:
+    """Return a local model's Modelfile, if it has one. Raises `CheckpointError` if that is damaged."""
+    if entry.modelfile is not None or entry.place != "ollama":
+        return entry.modelfile
+    return await trio.to_thread.run_sync(modelfile_of, entry)
 
 
 def selection_of(request: Request) -> Selection:
@@ -68,23 +85,26 @@ async def use_model(request: Request) -> ServedModel:
     Raises:
         MeshmoeError: It is a model of another kind, does not fit, or cannot be loaded.
     """
+    selection = selection_of(request)
+    modelfile = selection.modelfile if selection.entry is None else await modelfile_for(selection.entry)
     model: ServedModel = await _use(request, "generate")
-    modelfile = selection_of(request).modelfile
-    if modelfile is None or modelfile == modelfile_in(model.tokenizer):
+    is_as_loaded = modelfile is None or modelfile == modelfile_in(model.tokenizer)
+    if is_as_loaded and (selection.entry is None or selection.name == model.model_name):
         return model
-    return cast("ServedModel", _CustomizedModel(model, modelfile))
+    return cast("ServedModel", _NamedModel(model, selection.listed_name, modelfile))
 
 
-class _CustomizedModel:
-    """The shared model with another Modelfile, which changes prompts and settings but needs no weights of its own."""
+class _NamedModel:
+    """Loaded weights under one of their names, whose Modelfile changes prompts and settings."""
 
-    def __init__(self, model: ServedModel, modelfile: Modelfile) -> None:
+    def __init__(self, model: ServedModel, name: str, modelfile: Modelfile | None) -> None:
         self._model = model
-        self.model_name = modelfile.name
-        tokenizers = _CUSTOMIZED_TOKENIZERS.setdefault(model.tokenizer, {})
-        if modelfile_in(tokenizers.get(modelfile.name)) != modelfile:
-            tokenizers[modelfile.name] = with_modelfile(modelfile, model.tokenizer)
-        self.tokenizer = tokenizers[modelfile.name]
+        self.model_name = name
+        if modelfile is not None and modelfile != modelfile_in(model.tokenizer):
+            tokenizers = _CUSTOMIZED_TOKENIZERS.setdefault(model.tokenizer, {})
+            if modelfile_in(tokenizers.get(name)) != modelfile:
+                tokenizers[name] = with_modelfile(modelfile, model.tokenizer)
+            self.tokenizer = tokenizers[name]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._model, name)

@@ -12,7 +12,7 @@ import trio
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import local_models, registry_of, selection_of, use_model
+from meshmoe.api.models import offered_models, registry_of, selection_of, use_model
 from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import defaults_of
@@ -30,11 +30,12 @@ from meshmoe.chat.formats.modelfile import (
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.library.listing import ModelRow
+from meshmoe.model.files.ollama import license_of
 from meshmoe.node.local.directory import Selection
-from meshmoe.node.local.loading import ModelCard
+from meshmoe.node.local.loading import ModelCard, storage_of
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
-from meshmoe.status.schema import LocalModelStatus
 
 VERSION = "0.33.0"
 """The Ollama version to report. Some clients require a minimum version."""
@@ -44,7 +45,11 @@ NEVER = "9999-12-31T23:59:59Z"
 _CARDS_S_MAX = 2.0
 """How long one listing may spend reading models' capabilities. The next listing reads the remaining ones."""
 
-_CAPABILITIES_BY_STAMP: dict[str, list[str]] = {}
+_FIELDS_BY_DIGEST: dict[str, dict[str, Any]] = {}
+"""The fields of a listed model for which its files must be read."""
+
+BARE_PREFIX = "weights@"
+"""Precedes a model's name after ``FROM`` to mean its weights alone, as the path of a blob does in Ollama."""
 
 
 def format_time(seconds: float) -> str:
@@ -60,64 +65,57 @@ async def version(_request: Request) -> JsonResponse:
 async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
     service: Node = request.app.state.service
-    local = await local_models(request)
-    waiting = registry_of(request).waiting_shared()
-    has_current = bool(service.model_name) or not (waiting or registry_of(request).has_only_unshared)
-    models = await _mesh_tags(request, service) if has_current else []
-    models += [_entry(model.name, service.started_s, model.size_bytes, model.digest) for model in waiting]
+    rows = await offered_models(request)
+    if not registry_of(request).has_only_unshared and not any(row.shared for row in rows):
+        service.require_ready()  # `ollama list` crashes on a model without a digest
     deadline_s = trio.current_time() + _CARDS_S_MAX
-    models += [_local_model(request, model) | await _known_capabilities(request, model, deadline_s) for model in local]
+    models = []
+    for row in rows:
+        model = _entry(service, row) | await _read_fields(request, row, deadline_s)
+        aliases = service.model_aliases if row.shared is not None and row.full_name == service.model_name else ()
+        models += [model, *({**model, "name": name, "model": name} for name in aliases)]
     return JsonResponse({"models": models})
 
 
-async def _mesh_tags(request: Request, service: Node) -> list[dict[str, Any]]:
-    """List the shared model under each of its names."""
-    if (status := service.status().model) is None:  # `ollama list` crashes on a model without a digest
-        service.require_ready()
-    names = (registry_of(request).listed_name(service.model_name), *service.model_aliases)
-    mesh = _mesh_model(service)
-    selection = Selection(service.model_name)
-    with suppress(MeshmoeError):  # the model is still loading
-        if status is not None and registry_of(request).delays(selection):
-            if status.digest not in _CAPABILITIES_BY_STAMP:
-                card = await registry_of(request).card_of(selection)
-                _CAPABILITIES_BY_STAMP[status.digest] = _capabilities("generate", card)
-            mesh["capabilities"] = _CAPABILITIES_BY_STAMP[status.digest]
-        else:
-            mesh["capabilities"] = _capabilities("generate", _mesh_card(service, model_of(request)))
-    return [{**mesh, "name": name, "model": name} for name in names]
+async def _read_fields(request: Request, row: ModelRow, deadline_s: float) -> dict[str, Any]:
+    """Return a model's ``capabilities`` and ``details``, or nothing if its files cannot be read before the deadline."""
+    service: Node = request.app.state.service
+    registry = registry_of(request)
+    digest = _digest_of(row)
+    current = Selection(service.model_name)
+    with suppress(MeshmoeError):  # it is still loading, on another node, or damaged
+        if row.shared is not None and row.full_name == current.name and not registry.delays(current):
+            return _fields_of("generate", _mesh_card(service, model_of(request)))
+        if digest not in _FIELDS_BY_DIGEST and trio.current_time() < deadline_s:
+            is_current = row.shared is not None and row.full_name == current.name
+            selection = current if is_current else registry.select_own(row.copies[0].name if row.copies else "")
+            _FIELDS_BY_DIGEST[digest] = _fields_of(row.kind, await registry.card_of(selection))
+    known = {} if row.kind == "generate" else {"capabilities": _capabilities(row.kind, None)}
+    return _FIELDS_BY_DIGEST.get(digest, known)
 
 
-async def _known_capabilities(request: Request, model: LocalModelStatus, deadline_s: float) -> dict[str, list[str]]:
-    """Return a local model's ``capabilities`` field, or nothing if its files cannot be read before the deadline."""
-    if model.kind != "generate":
-        return {"capabilities": _capabilities(model.kind, None)}
-    if model.stamp not in _CAPABILITIES_BY_STAMP and trio.current_time() < deadline_s:
-        with suppress(MeshmoeError):  # it is on another node, or damaged
-            card = await registry_of(request).card_of(registry_of(request).select_own(model.name))
-            _CAPABILITIES_BY_STAMP[model.stamp] = _capabilities(model.kind, card)
-    return {"capabilities": _CAPABILITIES_BY_STAMP[model.stamp]} if model.stamp in _CAPABILITIES_BY_STAMP else {}
+def _fields_of(kind: str, card: ModelCard) -> dict[str, Any]:
+    return {"capabilities": _capabilities(kind, card), "details": _details(card.family, *card.storage)}
 
 
 async def running(request: Request) -> JsonResponse:
     """Answer ``GET /api/ps`` with the loaded models of all nodes, the shared one first."""
     service: Node = request.app.state.service
-    local = [model for model in await local_models(request) if model.memory_bytes]
     registry = registry_of(request)
+    rows = await offered_models(request)
     models = []
-    if not registry.shares_none and not registry.delays(Selection(service.model_name)) and _is_ready(service, local):
-        name = registry.listed_name(service.model_name)
-        mesh = _mesh_model(service) | {"name": name, "model": name, "expires_at": _expiry(registry.shared_expires_s)}
-        sizes = {"size": service.status().model_bytes, "size_vram": 0}
-        models.append({**mesh, **sizes, "context_length": service.context_tokens})
-    for model in local:
-        expires = _expiry(model.expires_s)
-        loaded = {"size": model.memory_bytes, "size_vram": 0, "context_length": model.context_tokens}
-        models.append({**_local_model(request, model), "expires_at": expires, **loaded})
+    for row in rows:
+        if (copy := next((one for one in row.copies if one.memory_bytes), None)) is not None:
+            loaded = {"size": copy.memory_bytes, "size_vram": 0, "context_length": copy.context_tokens}
+            models.append({**_entry(service, row), "expires_at": _expiry(copy.expires_s), **loaded})
+    if not registry.shares_none and not registry.delays(Selection(service.model_name)) and _is_ready(service, models):
+        loaded = {"size": service.status().model_bytes, "size_vram": 0, "context_length": service.context_tokens}
+        shared = [_entry(service, row) for row in rows if row.shared and row.full_name == service.model_name]
+        models[:0] = [{**one, "expires_at": _expiry(registry.shared_expires_s), **loaded} for one in shared]
     return JsonResponse({"models": models})
 
 
-def _is_ready(service: Node, others: list[LocalModelStatus]) -> bool:
+def _is_ready(service: Node, others: list[dict[str, Any]]) -> bool:
     """Return whether the shared model answers. If not, raise why, unless ``others`` are loaded, which do."""
     try:
         service.require_ready()
@@ -132,31 +130,41 @@ def _expiry(expires_s: int | None) -> str:
     return NEVER if expires_s is None else format_time(expires_s)
 
 
-def _mesh_model(service: Node) -> dict[str, Any]:
-    if (model := service.status().model) is None:
-        return _entry(service.model_name, service.started_s, 0, "")
-    size_bytes = model.trunk_bytes + model.expert_bytes_total
-    return _entry(service.model_name, service.started_s, size_bytes, model.digest, model.family)
+def _digest_of(row: ModelRow) -> str:
+    return row.copies[0].stamp if row.shared is None else row.shared.digest
 
 
-def _local_model(request: Request, model: LocalModelStatus) -> dict[str, Any]:
-    return _entry(registry_of(request).listed_name(model.name), model.modified_s, model.size_bytes, model.stamp)
+def _entry(service: Node, row: ModelRow) -> dict[str, Any]:
+    modified_s = row.copies[0].modified_s if row.shared is None else service.started_s
+    files = {"modified_at": format_time(modified_s), "size": row.size_bytes, "digest": _digest_of(row)}
+    family = _family_of(service) if row.shared is not None and row.full_name == service.model_name else ""
+    return {"name": row.name, "model": row.name, **files, "details": _details(family)}
 
 
-def _entry(name: str, modified_s: float, size_bytes: int, digest: str, family: str = "") -> dict[str, Any]:
-    files = {"modified_at": format_time(modified_s), "size": size_bytes, "digest": digest}
-    return {"name": name, "model": name, **files, "details": _details(family)}
+def _family_of(service: Node) -> str:
+    source = getattr(service, "model_source", None)  # a program's own service has only its status
+    if source is not None:
+        return str(source.source.family)
+    return "" if (model := service.status().model) is None else model.family
 
 
-def _details(family: str) -> dict[str, Any]:
+def _details(family: str, file_format: str = "", parameters: str = "", quantization: str = "") -> dict[str, Any]:
     return {
         "parent_model": "",
-        "format": "",
+        "format": file_format,
         "family": family,
         "families": [family],
-        "parameter_size": "",
-        "quantization_level": "",
+        "parameter_size": parameters,
+        "quantization_level": quantization,
     }
+
+
+async def license_for(request: Request, selection: Selection) -> str:
+    """Return the text of a selected model's licenses, if this node has them."""
+    entry = registry_of(request).entry_of(selection)
+    if entry is None or entry.created is not None:
+        return "" if entry is None or entry.created is None else entry.created.license
+    return await trio.to_thread.run_sync(license_of, entry.name, entry.path)
 
 
 async def show(request: Request) -> JsonResponse:
@@ -176,12 +184,14 @@ async def show(request: Request) -> JsonResponse:
         if own is not None and own.context_tokens:  # it is loaded, and its KV cache may hold less than its file allows
             card = card._replace(context_tokens=own.context_tokens)
     modelfile = modelfile_in(card.tokenizer) if selection.entry is None else selection.entry.modelfile
+    license_text = await license_for(request, selection)
     return JsonResponse(
         {
-            "modelfile": modelfile_text(selection.listed_name, modelfile),
+            **({"license": license_text} if license_text else {}),
+            "modelfile": modelfile_text(BARE_PREFIX + selection.listed_name, modelfile, license_text),
             **_settings_shown(request, card, modelfile),
             "template": _template_shown(card.tokenizer, modelfile),
-            "details": _details(card.family),
+            "details": _details(card.family, *card.storage),
             "model_info": {
                 "general.architecture": card.family,
                 "general.basename": decode_json(await request.body(), NamedModel).named or selection.name,
@@ -221,8 +231,9 @@ _CAPABILITIES = {"generate": "completion", "embed": "embedding", "rerank": "rera
 
 def _mesh_card(service: Node, model: ServedModel) -> ModelCard:
     has_vision = model.vision is not None and not model.vision.unsupported_reason
-    family = _mesh_model(service)["details"]["family"]
-    return ModelCard(family, model.context_tokens, model.tokenizer, model.sampling, has_vision)
+    source = getattr(service, "model_source", None)
+    storage = ("", "", "") if source is None else storage_of(source.source)
+    return ModelCard(_family_of(service), model.context_tokens, model.tokenizer, model.sampling, has_vision, 0, storage)
 
 
 def _capabilities(kind: str, card: ModelCard | None) -> list[str]:

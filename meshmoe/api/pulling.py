@@ -28,11 +28,10 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
-from meshmoe.library.created import remove_created, require_no_created
 from meshmoe.library.inventory import stored_models
-from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default
+from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default, without_host
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
-from meshmoe.library.removal import remove_model
+from meshmoe.library.removal import remove_created, remove_model
 from meshmoe.model.files.names import HubName
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
@@ -43,6 +42,13 @@ _DOWNLOADS_MAX = 3
 """The most downloads at once. Each is a process that takes about 400 MB."""
 
 _SUCCESS = {"status": "success"}
+
+_NOT_OURS = {
+    "ollama": "belongs to Ollama, whose files meshmoe never changes: delete it there",
+    "lm studio": "belongs to LM Studio, whose files meshmoe never changes: delete it there",
+    "hub cache": "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`",
+    "served": "was given by its path or with --local-model, so it is not deleted: remove it yourself",
+}
 
 
 async def pull(request: Request) -> ASGIApp:
@@ -68,7 +74,7 @@ async def pull(request: Request) -> ASGIApp:
         selection = None  # the node that has the model is unavailable, so this one needs its own copy
     if name is None or (selection is not None and _needs_no_download(body.named, name, selection, registry)):
         return JsonResponse(_SUCCESS)
-    is_available = selection is not None and is_among(str(name), [selection.name])
+    is_available = selection is not None and is_among(str(name), [selection.listed_name])
     try:
         settings = _require_permission(request, "download")
     except RequestError:
@@ -79,19 +85,29 @@ async def pull(request: Request) -> ASGIApp:
         advice = "pull on another node, or run `meshmoe pull NAME` on its machine"
         raise RequestError(f"this node runs no local models: {advice}", http_status=409)
     if selection is not None and is_available:
-        name = pullable_name(selection.name) or name  # its spelling, so that no second copy is made
+        name = pullable_name(selection.listed_name) or name  # its spelling, so that no second copy is made
     model = recommended_model(body.named)
     wanted = str(name) if model is None else model.name  # which lists then show
     if body.stream is False:
-        await _pull(request, wanted, _ignore)
-        return JsonResponse(_SUCCESS)
+        warnings = {}
+
+        async def note(progress: DownloadProgress) -> None:
+            if progress.activity.startswith("warning: "):
+                warnings["warning"] = progress.activity.removeprefix("warning: ")
+            await trio.lowlevel.checkpoint()
+
+        await _pull(request, wanted, note)
+        return JsonResponse(_SUCCESS | warnings)
     return _PullStream(request, wanted)
 
 
 def _needs_no_download(asked: str, name: HubName, selection: Selection, registry: ModelRegistry) -> bool:
     """Return whether a pull of ``name`` is satisfied by the model that its text already selects."""
-    is_created = selection.entry is not None and selection.entry.created is not None
-    if (is_created or selection.is_mesh_model) and is_among(asked, [selection.listed_name]):
+    entry = registry.entry_of(selection)
+    if entry is not None and entry.created is not None:
+        # The registry's model of that name replaces it, as in Ollama. But there, OWNER/NAME never means Hugging Face.
+        return not name.is_in_library and without_host(asked) == asked.strip()
+    if selection.is_mesh_model and is_among(asked, [selection.listed_name]):
         return True
     names = registry.mesh_names() if selection.is_mesh_model else [selection.name]
     if is_among(str(name), names):
@@ -102,10 +118,6 @@ def _needs_no_download(asked: str, name: HubName, selection: Selection, registry
         return False
     is_other_tag = any(is_among(asked, [one.partition(":")[0]]) and ":" in one for one in names)
     return not is_other_tag if name.is_in_library else selection.is_mesh_model
-
-
-async def _ignore(_progress: DownloadProgress) -> None:
-    await trio.lowlevel.checkpoint()
 
 
 def _not_on_hub(name: str) -> RequestError:
@@ -119,17 +131,17 @@ def _not_on_hub(name: str) -> RequestError:
 
 
 async def _pull(request: Request, name: str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
-    downloads: set[str] = request.app.state.downloads
+    downloads: dict[str, str] = request.app.state.downloads
     key = full_name(name).lower()
     if key in downloads:
         raise RequestError(f"{name} is being downloaded already: wait for that pull to end", http_status=409)
     if len(downloads) >= _DOWNLOADS_MAX:
         raise OverloadedError(f"{_DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
-    downloads.add(key)
+    downloads[key] = name
     try:
         await while_wanted(request, partial(download, name, report, request.app.state.service.settings.socket_path))
     finally:
-        downloads.remove(key)
+        del downloads[key]
     await registry_of(request).refresh()
 
 
@@ -175,10 +187,15 @@ class _PullStream:
 async def delete(request: Request) -> Response:
     """Answer ``DELETE /api/delete``: unload a downloaded or created model of this node and delete its files."""
     name = decode_json(await request.body(), NamedModel).named
-    registry = registry_of(request)
     if not name:
         raise RequestError("model is missing", param="model", code="missing_required_parameter")
     settings = _require_permission(request, "delete")
+    async with registry_of(request).changing:
+        return await _delete(request, name, settings)
+
+
+async def _delete(request: Request, name: str, settings: NodeSettings) -> Response:
+    registry = registry_of(request)
     if await trio.to_thread.run_sync(remove_created, settings.models_dir, name):
         await registry.refresh()
         return Response()
@@ -198,18 +215,11 @@ async def delete(request: Request) -> Response:
         why = f"is only what {name!r} means at present: give its own name to delete it"
     elif selection.entry is None:
         why = f"is on node {selection.peers[0]}: delete it there"
-    elif selection.entry.is_ollamas:
-        why = "belongs to Ollama, whose files meshmoe never changes: delete it there"
-    elif selection.entry.is_lm_studios:
-        why = "belongs to LM Studio, whose files meshmoe never changes: delete it there"
-    elif selection.entry.is_cached:
-        why = "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`"
-    elif "/" not in selection.name:  # a downloaded model has an owner
-        why = "was given by its path or with --local-model, so it is not deleted: remove it yourself"
-    elif not await registry.table.unload(selection.name):
+    elif selection.entry.place in _NOT_OURS:
+        why = _NOT_OURS[selection.entry.place]
+    elif not await registry.table.unload(selection.entry.weights):
         why = "is answering requests: try again when they have finished"
     else:
-        await trio.to_thread.run_sync(require_no_created, settings.models_dir, [selection.entry.path], selection.name)
         await trio.to_thread.run_sync(remove_model, selection.name, settings.state_dir)
         await registry.refresh()
         return Response()

@@ -34,6 +34,7 @@ class Modelfile(NamedTuple):
         parameters: The default options, as a JSON object.
         messages: The messages that begin every chat, as a JSON array.
         is_ollamas: Whether the weights came from Ollama, whose defaults then apply.
+        is_template_chosen: Whether a user has set the template, so that no other may stand in for it.
     """
 
     name: str
@@ -44,3 +45,4 @@ class Modelfile(NamedTuple):
     parameters: str = ""
     messages: str = ""
     is_ollamas: bool = True
+    is_template_chosen: bool = False

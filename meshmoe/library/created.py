@@ -1,14 +1,14 @@
-"""Stores the models that users have created from others, by giving them a name and a Modelfile.
+"""The records of the models that users have created from others, by giving them a name and a Modelfile.
 
-Such a model has no weights of its own. Its record is a JSON file in ``created-models``, beside the downloads. The files
-of its source, which may be Ollama's, are never changed. This module does not import torch.
+A record is a JSON file in ``created-models``, beside the downloads. It holds the whole preset, and identifies the
+weights by their digests, so nothing that happens to the source changes it. `meshmoe.library.creating` writes the
+records. This module does not import torch.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
@@ -17,14 +17,20 @@ import msgspec
 
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import RequestError
-from meshmoe.core.files import write_whole
 from meshmoe.core.nesting import parse_json
-from meshmoe.library.matching import is_among, is_default
-from meshmoe.model.files.names import listed
+from meshmoe.library.matching import is_among, is_default, is_taken
 
 logger = logging.getLogger(__name__)
 
 _NAME = re.compile(r"(?:\w[\w-]{0,31}/)?\w[\w.-]{0,79}(:\w[\w.-]{0,79})?", re.ASCII)
+
+
+class FileRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A file of a model: its path within the model's directory, its digest, and its size, time and inode back then."""
+
+    name: str
+    digest: str
+    state: tuple[int, int, int]
 
 
 class CreatedModel(msgspec.Struct, frozen=True):
@@ -32,11 +38,13 @@ class CreatedModel(msgspec.Struct, frozen=True):
 
     Attributes:
         modelfile: All its layers, including those that it has inherited, and its name.
-        source: The name of the model whose weights it uses. That is never a created one.
-        path: Their file or directory. Empty if they are the shared model's, and came from peers.
+        source: The name of the model whose weights it has taken. That is never a created one.
+        path: Their file or directory back then. Empty if they are the shared model's, and came from peers.
         size_bytes: Their size.
         created_s: The Unix time of its creation.
         shared_digest: The source's digest if the mesh shared it then, and otherwise empty.
+        files: The files at ``path`` back then. Records of earlier releases lack them.
+        license: The texts of its licenses.
     """
 
     modelfile: Modelfile
@@ -45,6 +53,8 @@ class CreatedModel(msgspec.Struct, frozen=True):
     size_bytes: int
     created_s: int
     shared_digest: str = ""
+    files: tuple[FileRecord, ...] = ()
+    license: str = ""
 
     @property
     def name(self) -> str:
@@ -66,7 +76,7 @@ def name_for_created(text: str, param: str) -> str:
 def read_created(models_dir: Path | None) -> list[CreatedModel]:
     """List the created models, given the directory of downloads. A damaged record is left out, with one warning."""
     found = []
-    for path in sorted(_directory(models_dir).glob("*.json")) if models_dir is not None else ():
+    for path in sorted(created_dir(models_dir).glob("*.json")) if models_dir is not None else ():
         try:
             found.append(parse_json(path.read_bytes(), CreatedModel))
         except FileNotFoundError:  # it has just been deleted
@@ -76,42 +86,20 @@ def read_created(models_dir: Path | None) -> list[CreatedModel]:
     return found
 
 
-def save_created(models_dir: Path, model: CreatedModel) -> None:
-    """Store a model, in place of any created one with its name. Raises as `write_whole`."""
-    write_whole(_path_of(models_dir, model.name), msgspec.json.encode(model), 0o600)
-
-
 def find_created(models_dir: Path | None, name: str) -> CreatedModel | None:
     """Return the created model with exactly this name, or None."""
-    return next((model for model in read_created(models_dir) if is_among(name, [model.name])), None)
+    named = (one for one in read_created(models_dir) if is_among(name, [one.name]) or is_taken(one.name, [name]))
+    return next(named, None)
 
 
-def remove_created(models_dir: Path | None, name: str) -> bool:
-    """Delete the created model with exactly this name. Returns False if there is none."""
-    if models_dir is None or (model := find_created(models_dir, name)) is None:
-        return False
-    _path_of(models_dir, model.name).unlink(missing_ok=True)
-    return True
-
-
-def require_no_created(models_dir: Path | None, paths: Iterable[Path], name: str) -> None:
-    """Raise `RequestError` (409) if created models use the files at or below these paths, which have this name."""
-    places = [path.resolve() for path in paths]
-    users = [
-        model.name
-        for model in read_created(models_dir)
-        if model.path and any(Path(model.path).resolve().is_relative_to(place) for place in places)
-    ]
-    if users:
-        raise RequestError(f"{name} has the weights of {listed(users)}: delete that first", http_status=409)
-
-
-def _directory(models_dir: Path) -> Path:
+def created_dir(models_dir: Path) -> Path:
+    """Return the directory with the records, given that of the downloads."""
     return models_dir.with_name(f"created-{models_dir.name}")
 
 
-def _path_of(models_dir: Path, name: str) -> Path:
-    return _directory(models_dir) / f"{sha256(name.lower().encode()).hexdigest()[:32]}.json"
+def record_path(models_dir: Path, name: str) -> Path:
+    """Return the file with the record of a model."""
+    return created_dir(models_dir) / f"{sha256(name.lower().encode()).hexdigest()[:32]}.json"
 
 
 @lru_cache(maxsize=256)  # a node lists the models again and again

@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple, get_args
 
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.library.history import KnownModel, ModelHistory
-from meshmoe.library.matching import best_match, is_among, is_taken
+from meshmoe.library.matching import Names, best_match, is_among, is_taken
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.files.names import (
@@ -36,8 +36,11 @@ from meshmoe.model.files.names import (
     stem_of,
 )
 
-type Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers"]
-"""Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh."""
+type Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers", "created"]
+"""Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh.
+
+A ``created`` model precedes all others, but only under its exact name. `meshmoe.library.pinning` finds its files.
+"""
 
 DIGEST_CHARS = 16
 """The length of a digest that names a model."""
@@ -101,6 +104,9 @@ def find(text: str, copies: Sequence[Copy]) -> Copy | None:
         CheckpointError: The name fits several files of a repository, or is a URL of something else.
         RequestError: A short name fits several models.
     """
+    created = (copy for copy in copies if copy.place == "created")
+    if own := next((one for one in created if is_among(text, [one.name]) or is_taken(one.name, [text])), None):
+        return own
     name = parse_hub_name(text)
     if name is None:
         model = recommended_model(text)
@@ -119,7 +125,8 @@ def _by_short_name(text: str, copies: Sequence[Copy], *, is_strict: bool = False
         here = [copy for copy in reversed(copies) if copy.place == place]
         groups.append({copy.name: copy for copy in here if "@" in text or "@" not in copy.name})
         groups.append({alias: copy for copy in here for alias in copy.aliases if not is_ollamas})
-    if (match := best_match(text, groups, is_strict=is_strict)) is None:
+    exact = {copy.name for copy in copies if copy.place in ("ollama", "created")}
+    if (match := best_match(text, [Names(group, exact) for group in groups], is_strict=is_strict)) is None:
         return None
     found = groups[match[0]][match[1]]
     if found.place == "ollama":

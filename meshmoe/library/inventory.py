@@ -13,6 +13,7 @@ import msgspec
 from meshmoe.core.files import PACKED
 from meshmoe.library.created import read_created
 from meshmoe.library.finding import DIGEST_CHARS, Copy, revision_note
+from meshmoe.library.pinning import pin_roots
 from meshmoe.library.places import can_serve, downloads, list_copies, own_models_dir
 from meshmoe.model.files.local import is_unfinished, weight_files
 from meshmoe.model.files.replacements import replacement_of
@@ -35,7 +36,7 @@ class StoredModel(msgspec.Struct):
         packed_bytes: The size of its packed copies, which take disk space in addition.
         is_interrupted: Whether it is a download that lacks files. It may also be running now.
         revision: Which revision it is, if this machine has several.
-        source: For a created model, the one whose weights it uses. It has no path, and takes no space itself.
+        source: For a created model, the one whose weights it has taken. It has no path.
     """
 
     name: str
@@ -54,13 +55,14 @@ class Folder(NamedTuple):
 
     Attributes:
         name: The model's name, or the start of its digest if that is not known.
-        kind: Whether it has a download, weights that a node received from its mesh, or a packed copy.
+        kind: Whether it has a download, weights that a node received from its mesh, a packed copy, or the
+            weights of created models.
         directory: Its path.
         size_bytes: The size of its files.
     """
 
     name: str
-    kind: Literal["fetched", "peers", "packed"]
+    kind: Literal["fetched", "peers", "packed", "pinned"]
     directory: Path
     size_bytes: int
 
@@ -82,6 +84,7 @@ def stored_models() -> list[StoredModel]:
             packed = [folder for folder in packed if folder not in own]
     created = read_created(own_models_dir())
     models += [StoredModel(one.name, one.name, "created", "", one.size_bytes, source=one.source) for one in created]
+    models.sort(key=lambda one: one.place not in ("fetched", "created"))  # these own their names
     return models + [StoredModel(one.name, one.name, "packed", str(one.directory), 0, one.size_bytes) for one in packed]
 
 
@@ -132,6 +135,8 @@ def folders() -> Iterator[Folder]:
         yield Folder(path.name, "fetched", path, directory_bytes(path))
     for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
         yield Folder(name_of_store(path) or path.name[:DIGEST_CHARS], "peers", path, directory_bytes(path))
+    for path in [path for root in pin_roots(data_dir() / MODELS) for path in sorted(root.glob("*"))]:
+        yield Folder(path.name.rpartition("-")[0], "pinned", path, directory_bytes(path))
     yield from _packed_folders()
 
 

@@ -2,17 +2,17 @@
 
 A model that has exactly the name always wins, wherever it is stored.
 
-Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
-be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last
-resort, a name is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b``
-means ``Qwen3-4B`` in any format. A recommended name never means another quantization than its own, and the tag of a
-model that was pulled from Ollama's registry cannot be left out, because there it chooses the model's size.
+Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. A model that Ollama has
+named, or that was created, answers to that name alone. For one from Hugging Face, the owner and the tag may be left
+out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last resort, a name
+is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b`` means ``Qwen3-4B``
+in any format. A recommended name never means another quantization than its own.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 
 from meshmoe.core.errors import RequestError
@@ -56,13 +56,15 @@ def _normalized(name: str) -> str:
     return _LIBRARY_PREFIX.sub(f"{LIBRARY_HOST}/", plain)
 
 
-@lru_cache(maxsize=1024)
-def _forms(name: str) -> tuple[str, ...]:
-    """Return the ways to write a model's name, most specific first."""
+@lru_cache(maxsize=4096)
+def _forms(name: str, is_exact: bool) -> tuple[str, ...]:
+    """Return the ways to write a model's name, most specific first. One that ``is_exact`` cannot be shortened."""
     whole = _normalized(name)
     if whole.startswith(f"{LIBRARY_HOST}/"):
-        short = whole.removeprefix(f"{LIBRARY_HOST}/")
-        return whole, short, short, short, short
+        return whole, whole.removeprefix(f"{LIBRARY_HOST}/")
+    is_ollamas = is_exact or name.endswith(":latest") or (":" in name and "/" not in name)
+    if is_ollamas and not _HOST.match(name):
+        return (whole,)
     repository = re.split("[:@]", whole)[0]
     owner, slash, _ = repository.partition("/")
     start = len(owner) + 1 if slash else 0
@@ -84,7 +86,7 @@ def is_taken(name: str, names: Iterable[str]) -> bool:
 
     A name that only resembles it takes nothing away. Nor does ``mine`` from Ollama's ``mine:latest``.
     """
-    return any(_exact_name(name) in _exact_names(other) for other in names)
+    return any(_exact_name(name) in exact_names(other) for other in names)
 
 
 def _exact_name(name: str) -> str:
@@ -92,14 +94,47 @@ def _exact_name(name: str) -> str:
     return _normalized(plain) if "/" in plain else plain
 
 
-@lru_cache(maxsize=1024)
-def _exact_names(name: str) -> tuple[str, ...]:
+@lru_cache(maxsize=4096)
+def exact_names(name: str) -> tuple[str, ...]:
     """Return the names that a model has in full. One from Ollama's registry also has those that Ollama gives it."""
     whole = _exact_name(name)
     if not whole.startswith(f"{LIBRARY_HOST}/"):
         return (whole,)
     short = whole.removeprefix(f"{LIBRARY_HOST}/")
-    return whole, short, f"{short}:latest"
+    return (whole, short) if ":" in short else (whole, short, f"{short}:latest")
+
+
+class Names(Collection[str]):
+    """The names of some models, indexed by every way to write them. Keep it to match many names."""
+
+    def __init__(self, names: Iterable[str], exact: Collection[str] = ()) -> None:
+        """``exact`` has those that are Ollama's or were created, which ``OWNER/NAME:TAG`` alone does not show."""
+        self._names = dict.fromkeys(names)
+        self._by_form: dict[tuple[int | None, str], list[str]] = {}
+        for name in self._names:
+            for key in (*((None, one) for one in exact_names(name)), *enumerate(_forms(name, name in exact))):
+                self._by_form.setdefault(key, []).append(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    def written_as(self, level: int | None, text: str) -> list[str]:
+        """Return the names that have some text as one of their `_forms`, or for None as an exact name."""
+        return self._by_form.get((level, text), [])
+
+    def exactly(self, asked: str) -> list[str]:
+        """Return the names that a text gives in full."""
+        return [*self.written_as(None, _exact_name(asked)), *self.written_as(0, _normalized(asked))]
+
+    def takes(self, name: str) -> bool:
+        """Return whether a name `is_taken` by these."""
+        return bool(self.written_as(None, _exact_name(name)))
 
 
 def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool = False) -> tuple[int, str] | None:
@@ -116,8 +151,8 @@ def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool
     """
     whole = _normalized(asked)
     in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
-    if (model := recommended_model(whole)) is not None:
-        groups = [[name for name in names if _may_be(model, name)] for names in groups]
+    model = recommended_model(whole)
+    indexes = [names if isinstance(names, Names) else Names(names) for names in groups]
     # Each attempt compares with one of the `_forms`, after the first, which looks for the exact name.
     attempts = [(None, _exact_name(asked)), (0, whole), (0, _normalized(full_name(whole))), (1, whole)]
     if model is None or not is_strict:
@@ -125,8 +160,8 @@ def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool
     if not is_strict:
         attempts.append((4, in_ollama))
     for level, wanted in attempts:
-        for index, names in enumerate(groups):
-            found = [name for name in names if _fits(name, level, wanted)]
+        for index, names in enumerate(indexes):
+            found = [name for name in names.written_as(level, wanted) if model is None or _may_be(model, name)]
             if len(found) > 1 and index > 0 and asked not in found:
                 raise RequestError(
                     f"the name {asked!r} fits several models: use one of {listed(found)}",
@@ -136,10 +171,6 @@ def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool
             if found:
                 return index, asked if asked in found else found[0]
     return None
-
-
-def _fits(name: str, level: int | None, wanted: str) -> bool:
-    return wanted in _exact_names(name) if level is None else _forms(name)[level] == wanted
 
 
 def _may_be(model: RecommendedModel, name: str) -> bool:

@@ -26,12 +26,13 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, Unkn
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.library import hub_cache
-from meshmoe.library.created import find_created
+from meshmoe.library.created import find_created, read_created
 from meshmoe.library.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.library.history import read_history
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
 from meshmoe.library.matching import NAME_CHARS_MAX, best_match
+from meshmoe.library.pinning import locate, pin_roots
 from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
@@ -41,6 +42,7 @@ from meshmoe.model.files.replacements import replacement_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.state.paths import (
     MODELS,
+    USERS,
     data_dir,
     download_dirs,
     download_name,
@@ -51,9 +53,6 @@ from meshmoe.state.paths import (
 )
 
 logger = logging.getLogger(__name__)
-
-USERS = ".users"
-"""The subdirectory of a download with a `Note` from each node that has used it for its mesh."""
 
 
 class Note(msgspec.Struct):
@@ -87,7 +86,8 @@ def list_copies(state: Path | None = None) -> list[Copy]:
     bundled = bundled_model_dir()
     states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
     found = copies_in(own_models_dir(), states, hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
-    return [Copy("bundled", bundled.name, bundled, bundled), *found]
+    created = [Copy("created", one.name, Path(one.path), Path(one.path)) for one in read_created(own_models_dir())]
+    return [Copy("bundled", bundled.name, bundled, bundled), *found, *created]
 
 
 def copies_in(
@@ -274,6 +274,8 @@ def stock_for(directory: Path) -> Stock:
     In a directory of the user's choice they are copied, because the user may go on to change them.
     """
     files = [blob for ollama in ollama_dirs() for blob in ollama.glob("blobs/sha256-*")]
+    if (models := own_models_dir()) is not None:
+        files += [file for root in pin_roots(models) for file in root.glob("[!.]*/[!.]*")]
     for place in dict.fromkeys(
         one.directory for one in list_copies() if one.place in ("fetched", "hub cache", "lm studio")
     ):
@@ -340,6 +342,8 @@ def find_model(named: str) -> Path:
         return at_home(named)
     copies = list_copies()
     if (found := find(named, copies)) is not None:
+        if found.place == "created":
+            return _weights_of_created(found.name, copies)
         if found.is_superseded and found.unsure:
             warn_unsure(found, f"`meshmoe pull {found.name}` updates it")
         return found.path
@@ -356,6 +360,16 @@ def find_model(named: str) -> Path:
     )
 
 
+def _weights_of_created(name: str, copies: Sequence[Copy]) -> Path:
+    models = own_models_dir()
+    model = find_created(models, name)
+    if models is not None and model is not None:
+        moved_to = [copy.path for copy in copies if copy.name == model.source and copy.place != "created"]
+        if (path := locate(models, model, moved_to)) is not None:
+            return path
+    raise CheckpointError(f"the weights of {name} are not on this machine: give the model that it was created from")
+
+
 def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     """Return the name to ask the hub for, or None if a model argument needs nothing from there.
 
@@ -367,10 +381,6 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     name = parse_hub_name(named)
     if _split_path(named) is not None or (name is None and not is_short_name(named)):
         return None
-    if (created := find_created(own_models_dir(), named)) is not None:
-        raise CheckpointError(
-            f"{created.name} has no weights of its own: give {created.source}, whose weights its requests then use"
-        )
     copies = list_copies()
     try:
         found = find(named, copies)
@@ -378,6 +388,12 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
         if name is None or name.tag or hub_cache.is_offline():
             raise
         return str(name)  # the hub may have the default quantization, which is not among those in the cache
+    if found is not None and found.place == "created" and not unless_unsure:
+        path = system.shell_word(str(_weights_of_created(found.name, copies)))
+        raise CheckpointError(
+            f"{found.name} is a created model, whose Modelfile only requests for that name get: give its weights, "
+            f"{path}, which those requests then use"
+        )
     if found is None and name is None and (recommended_model(named) or not hub_cache.is_offline()):
         name = name_to_pull(named)
     if found is not None and found.unsure and not unless_unsure:

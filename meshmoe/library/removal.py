@@ -22,10 +22,10 @@ import msgspec
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
-from meshmoe.library.created import require_no_created
+from meshmoe.library.creating import delete_created, keep_weights
 from meshmoe.library.dependents import notes_of, what_depends_on
 from meshmoe.library.finding import DIGEST_CHARS, Copy, removable
-from meshmoe.library.places import USERS, Note, list_copies, own_models_dir, own_pointer
+from meshmoe.library.places import Note, list_copies, own_models_dir, own_pointer
 from meshmoe.model.files import local, ownership
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
@@ -36,7 +36,7 @@ from meshmoe.model.store.unit_names import (
     expert_files,
 )
 from meshmoe.native.packed_cache import packed_models
-from meshmoe.state.paths import NAME_FILE, cache_dirs, download_dirs
+from meshmoe.state.paths import NAME_FILE, USERS, cache_dirs, download_dirs
 from meshmoe.state.saved_prompts import forget_prompts
 
 _LOCK_FILE = "lock"
@@ -101,7 +101,7 @@ def note_custody(path: Path, node_state: Path, digest: str) -> None:
 
 def _users_of(path: Path) -> Path | None:
     for directory in (path.parent, path.resolve().parent) if path.is_file() else (path,):
-        if (directory / ORIGIN_FILE).is_file() or local.is_store(directory):
+        if (directory / ORIGIN_FILE).is_file() or local.is_store(directory) or (directory / USERS).is_dir():
             return directory / USERS
     return None
 
@@ -126,6 +126,8 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     try:
         with ExitStack() as locks:
             _require_removable(copies, locks, force=force)
+            for copy in copies:
+                keep_weights(own_models_dir(), copy.directory)
             notes = [note for copy in copies for note in notes_of(copy)]
             doomed = [(copy, _files_of(copy)) for copy in copies]
             removed = [_delete(copy, *files) for copy, files in doomed]
@@ -133,9 +135,20 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
             _tidy(copy)
     except OSError as error:
         raise CheckpointError(f"cannot delete {error.filename or name}: {error.strerror}") from error
+    return removed + _remove_caches(notes)
+
+
+def remove_created(models_dir: Path | None, name: str) -> bool:
+    """Delete a created model, and whatever only it needed. Returns False if there is none. Raises `MeshmoeError`."""
+    notes = delete_created(models_dir, name)
+    _remove_caches(notes or [])
+    return notes is not None
+
+
+def _remove_caches(notes: list[Note]) -> list[Removed]:
     for note in notes:
         forget_prompts(Path(note.state_dir), note.digest)
-    return removed + _remove_packed({note.digest for note in notes})
+    return _remove_packed({note.digest for note in notes})
 
 
 def is_locked(directory: Path) -> bool:
@@ -152,7 +165,6 @@ def _require_removable(copies: list[Copy], locks: ExitStack, *, force: bool = Fa
     for directory in sorted({copy.directory for copy in copies}):
         _lock_unused(directory, locks)
     for copy in copies:
-        require_no_created(own_models_dir(), [copy.directory], copy.listed_name)
         if not force:
             _require_not_in_custody(copy)
         _require_known_files(copy)

@@ -48,6 +48,9 @@ DELETED_CHATS = "deleted-chats"
 EARLIER_CUSTODY = "custody-earlier"
 """The subdirectory of the state directory for the claims on models that the mesh has switched away from, by digest."""
 
+USERS = ".users"
+"""The subdirectory of a model with a lock and a note from each node that has used it."""
+
 MODELS = "models"
 """The subdirectory of the state directory for weights received from peers."""
 

@@ -272,9 +272,11 @@ class LocalModelStatus(msgspec.Struct, kw_only=True):
         size_bytes: The size of its weight files.
         modified_s: The Unix time at which they were written.
         stamp: 16 hex digits that change when its files do. Copies on different machines have different ones.
-        memory_bytes: The memory reserved for it; 0 unless it is loaded.
+        memory_bytes: The memory reserved for it; 0 unless it is loaded. Names with the same weights share one load,
+            which counts for the name that was used last.
         context_tokens: Maximum sequence length; 0 unless it is loaded.
         expires_s: The Unix time at which it is unloaded if it stays idle; None if it is not loaded or stays loaded.
+        short_name: The name with which it was pulled, if that is another.
     """
 
     name: str
@@ -286,6 +288,7 @@ class LocalModelStatus(msgspec.Struct, kw_only=True):
     memory_bytes: int = 0
     context_tokens: int = 0
     expires_s: int | None = None
+    short_name: str = ""
 
 
 class CoverageStatus(msgspec.Struct, kw_only=True):
@@ -442,6 +445,8 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
         is_current: Whether it is its turn, so that it is loaded or asleep.
         is_default: Whether ``default`` means it.
         may_sleep: Whether it is its turn, and it sleeps when it is idle.
+        short_name: The name with which it was pulled, if that is another.
+        aliases: Its other names: on a hub, and on this machine's disk.
     """
 
     name: str
@@ -450,6 +455,8 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
     is_current: bool
     is_default: bool
     may_sleep: bool = False
+    short_name: str = ""
+    aliases: list[str] = []
 
 
 class NodeStatus(msgspec.Struct, kw_only=True):

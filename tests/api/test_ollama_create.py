@@ -9,7 +9,8 @@ from click.testing import CliRunner
 
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.cli.main import cli
-from meshmoe.library.created import CreatedModel, read_created, save_created
+from meshmoe.library.created import CreatedModel, read_created
+from meshmoe.library.creating import save_created
 from meshmoe.library.places import own_models_dir
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
 from tests.node.local.support import client_of, in_trio, install
@@ -43,13 +44,15 @@ async def names(client):
 
 @pytest.mark.slow
 @in_trio
-async def test_a_created_model_answers_as_its_source_does_with_those_settings(tiny, tmp_path):
+async def test_a_created_model_answers_as_its_source_does_with_those_settings(tiny, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     root = tmp_path / "ollama"
     layers = {"template": b"{{ .System }} Q: {{ .Prompt }} A:", "params": b'{"top_k": 3, "num_predict": 4}'}
     add_to_ollama(root, "ollamas", model=weights_without_template(tmp_path), **layers)
     store = {path: path.is_file() and path.read_bytes() for path in root.rglob("*")}
-    install(tiny(), tmp_path / "models", "org/download")
-    places = {"models_dir": tmp_path / "models", "ollama_dirs": (root,)}
+    install(tiny(), own_models_dir(), "org/download")
+    places = {"models_dir": own_models_dir(), "ollama_dirs": (root,)}
     told = [{"role": "system", "content": SYSTEM}, *HELLO]
     async with open_test_mesh(tmp_path) as mesh:
         node = await mesh.add("a", tiny(), 1.0, **places)
@@ -65,7 +68,8 @@ async def test_a_created_model_answers_as_its_source_does_with_those_settings(ti
             assert "pirate:latest" not in await names(client)
             assert await chat(client, "me/twin:1") == expected
             assert (await client.post("/api/show", json={"model": "me/twin:1"})).json()["system"] == SYSTEM
-            assert (await client.post("/api/pull", json={"model": "me/twin:1"})).json() == {"status": "success"}
+        pulled = await client.post("/api/pull", json={"model": "me/twin:1", "stream": False})
+        assert pulled.json() == {"status": "success"}
         await mesh.remove(node)
         client = await client_of(await mesh.add("a", tiny(), 1.0, **places), mesh)
         await mesh.settle()
@@ -122,7 +126,7 @@ async def test_a_model_created_from_a_shared_one_keeps_its_weights_when_another_
 REFUSED = [
     ({"model": "../up"}, 400, "cannot be a model's name"),
     ({"model": "default"}, 400, "cannot be a model's name"),
-    ({"model": "org/download"}, 409, "already named"),
+    ({"template": "{{ .Prompt }}!", "renderer": "qwen3.5"}, 400, "leave one of them out"),
     ({"from": ""}, 400, "missing"),
     ({"from": "unknown"}, 404, "does not exist"),
     ({"files": {"a.gguf": "sha256:00"}}, 400, "files"),
@@ -141,7 +145,7 @@ REFUSED = [
 
 @pytest.mark.slow
 @in_trio
-async def test_what_cannot_be_kept_is_refused_and_no_weights_are_lost(tiny, tmp_path):
+async def test_what_cannot_be_kept_is_refused(tiny, tmp_path):
     install(tiny(), tmp_path / "models", "org/download")
     async with open_test_mesh(tmp_path) as mesh:
         client = await client_of(await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models"), mesh)
@@ -149,9 +153,8 @@ async def test_what_cannot_be_kept_is_refused_and_no_weights_are_lost(tiny, tmp_
             answer = await client.post("/api/create", json={"model": "new", "from": "org/download", **body})
             assert (answer.status_code, words in answer.json()["error"]) == (status, True), answer.text
         assert not read_created(tmp_path / "models")
-        await client.post("/api/copy", json={"source": "org/download", "destination": "renamed"})
-        refused = await delete(client, "org/download")
-        assert (refused.status_code, "renamed:latest" in refused.text) == (409, True)
+        upload = await client.post(f"/api/blobs/sha256:{'0' * 64}", content=b"GGUF")
+        assert (upload.status_code, "`meshmoe run PATH`" in upload.json()["error"]) == (400, True)
 
 
 def test_the_commands_know_a_created_model_and_survive_a_damaged_one(tiny, tmp_path, monkeypatch):
@@ -165,8 +168,11 @@ def test_the_commands_know_a_created_model_and_survive_a_damaged_one(tiny, tmp_p
         return result.exit_code, result.output + str(result.exception)
 
     assert "created from org/download" in run("list")[1]
-    assert "has the weights of pirate:latest" in run("rm", "org/download")[1]
-    assert "no weights of its own" in run("join", "--model", "pirate", "--no-discovery")[1]
+    assert "Modelfiles of created models" in run("disk")[1]
+    assert run("rm", "org/download")[0] == 0
+    assert not directory.exists()
+    assert "context" in run("show", "pirate")[1]
+    assert "give its weights" in run("join", "--model", "pirate", "--no-discovery")[1]
     assert run("rm", "pirate")[0] == 0
     assert not read_created(own_models_dir())
-    assert directory.exists()
+    assert not list(tmp_path.glob("data/**/*.safetensors"))

@@ -120,9 +120,8 @@ def test_a_template_without_tools_loses_neither_their_results_nor_the_question(t
     )
 
 
-def test_our_template_gets_the_messages_as_the_go_template_that_it_replaces_would(caplog):
+def test_our_template_gets_the_messages_as_the_go_template_that_it_replaces_would():
     tokenizer = following("{{ .System }}{{ html .Tools }}<start_of_turn>")
-    assert "m:1 cannot be translated, so its chats get meshmoe's gemma template" in caplog.text
     chat = [("user", "a"), ("user", "b"), ("assistant", "c"), ("system", "S"), ("user", "d")]
     assert prompt_of(tokenizer, chat) == prompt_of(
         tokenizer_with(GEMMA), [("system", "S"), ("user", "a\n\nb"), ("assistant", "c"), ("user", "d")]

@@ -165,7 +165,7 @@ def test_a_split_gguf_model_keeps_the_names_of_its_links(tiny, tmp_path):
     history = ModelHistory().with_model(ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1), parts[0])
     assert history.called(str(parts[0])).path == str(parts[0])
     (entry,) = Catalog(None, [parts[0]]).scan().values()
-    assert (entry.path, entry.size_bytes) == (parts[0], sum(part.stat().st_size for part in parts))
+    assert (entry.path, entry.weights.size_bytes) == (parts[0], sum(part.stat().st_size for part in parts))
 
 
 @pytest.mark.parametrize("name", ["chat_template.jinja", "generation_config.json", "1_Pooling/config.json"])

@@ -15,23 +15,27 @@ import trio
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import registry_of
+from meshmoe.api.models import registry_of, status_for_listing
 from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
 from meshmoe.library.inventory import StoredModel, stored_models
+from meshmoe.library.listing import ModelRow, list_models
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among
 from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
-from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.local.usage import read_usage
 from meshmoe.status.schema import ModelStatus, NodeStatus
 
 _OUTLINES_MAX = 256
+
+_OURS = ("fetched", "created", "peers")
+"""The places from which ``/api/delete`` deletes."""
 
 type _State = Literal["served", "downloaded", "interrupted", "copied", "missing"]
 
@@ -102,6 +106,7 @@ class _Files(msgspec.Struct, frozen=True):
     stamp: str
     is_download: bool = False
     kind: str = "generate"
+    short_name: str = ""
 
 
 class ModelChoices:
@@ -131,7 +136,14 @@ class ModelChoices:
         def scan() -> dict[str, _Files]:
             catalog.added = [Path(path) for path in read_usage(state_dir).paths]
             found = {
-                entry.name: _Files(entry.path, entry.size_bytes, entry.stamp, _is_ours(entry), entry.kind)
+                entry.name: _Files(
+                    entry.path,
+                    entry.weights.size_bytes,
+                    entry.stamp,
+                    entry.place in _OURS,
+                    entry.kind,
+                    entry.short_name,
+                )
                 for entry in catalog.scan().values()
             }
             for known in reversed(history.models):
@@ -167,10 +179,6 @@ class ModelChoices:
         return await trio.to_thread.run_sync(work, limiter=self._estimating, abandon_on_cancel=True)
 
 
-def _is_ours(entry: CatalogEntry) -> bool:
-    return "/" in entry.name and not (entry.is_ollamas or entry.is_lm_studios or entry.is_cached)
-
-
 def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
     fit = running_fit(status, outline.needs)
     if fit is None:
@@ -200,14 +208,13 @@ async def list_choices(request: Request) -> JsonResponse:
         models.append(_choice(served.name, "served", served.trunk_bytes + served.expert_bytes_total, recommended))
     everything = await request.app.state.choices.all_on_disk(request)
     on_disk = {name: files for name, files in everything.items() if files.kind == "generate"}
-    others = [_other(request, name, files) for name, files in sorted(everything.items()) if name not in on_disk]
+    others = [_other(name, files) for name, files in sorted(everything.items()) if name not in on_disk]
     # After an update, the mesh serves NAME@COMMIT, and NAME is the new revision.
     updated = {name.partition("@")[0] for name in on_disk if "@" in name and is_among(name, mesh_names)}
     for name, files in sorted(on_disk.items()):
         if name in updated or not is_among(name, mesh_names):
             choice = _choice(name, "downloaded", files.size_bytes, recommended_as(name))
-            if (pulled_as := registry_of(request).listed_name(name)) != name:
-                choice.short_name = pulled_as
+            choice.short_name = files.short_name or choice.short_name
             choice.can_be_deleted = files.is_download
             choice.shared_as = _shared_name(request, files)
             if name in updated:
@@ -227,7 +234,40 @@ async def list_choices(request: Request) -> JsonResponse:
             for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}")
         )
     ]
-    return JsonResponse({"models": models, "others": others, "may_change": may_change_models(request)})
+    catalog = await _catalog(request, stored)
+    return JsonResponse(
+        {"catalog": catalog, "models": models, "others": others, "may_change": may_change_models(request)}
+    )
+
+
+async def _catalog(request: Request, stored: list[StoredModel]) -> list[dict[str, object]]:
+    """List every `ModelRow`, and then the recommended models that are missing, with what the page may do with each."""
+    rows = list_models(await status_for_listing(request), stored, request.app.state.downloads.values())
+    rows = [row for row in rows if row.is_offered or row.place not in ("bundled", "packed")]
+    names = [_names_of(row) for row in rows]
+    for model in RECOMMENDED:
+        if not any(_is_recommended(model, own) for own in names):
+            size_bytes = round(1e9 * model.download_gb)
+            rows.append(ModelRow(model.name, model.hub_name, "", "", size_bytes, kind="generate", state="missing"))
+    return [msgspec.structs.asdict(row) | _actions(row) for row in rows]
+
+
+def _names_of(row: ModelRow) -> list[str]:
+    return [row.name, row.full_name, *(row.shared.aliases if row.shared is not None else ())]
+
+
+def _is_recommended(model: RecommendedModel, names: list[str]) -> bool:
+    return any(is_among(name, names) for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}"))
+
+
+def _actions(row: ModelRow) -> dict[str, object]:
+    model = next((one for one in RECOMMENDED if _is_recommended(one, _names_of(row))), None)
+    verb = "pull" if row.is_interrupted else "model use"
+    return {
+        "description": "" if model is None else model.description,
+        "command": f"meshmoe {verb} {system.shell_word(row.name)}",
+        "can_be_deleted": row.place in _OURS and row.state != "downloading",
+    }
 
 
 def _shared_name(request: Request, files: _Files) -> str:
@@ -260,13 +300,12 @@ def _leftovers(stored: list[StoredModel], listed: list[str]) -> list[ModelChoice
     return found
 
 
-def _other(request: Request, name: str, files: _Files) -> OtherModel:
-    pulled_as = registry_of(request).listed_name(name)
+def _other(name: str, files: _Files) -> OtherModel:
     return OtherModel(
         name=name,
         kind=files.kind,
         size_bytes=files.size_bytes,
-        short_name="" if pulled_as == name else pulled_as,
+        short_name=files.short_name,
         can_be_deleted=files.is_download,
     )
 

@@ -34,7 +34,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse, error_answer
-from meshmoe.api.models import local_models, registry_of
+from meshmoe.api.models import offered_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of, require_model
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching, while_wanted
 from meshmoe.chat.fields import GenerationFields
@@ -43,6 +43,7 @@ from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, Re
 from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
+from meshmoe.library.listing import ModelRow
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.node.local.directory import Selection
@@ -54,14 +55,14 @@ async def list_models(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models``. The one that ``default`` means comes first."""
     service: Node = request.app.state.service
     registry = registry_of(request)
-    local = sorted(await local_models(request), key=lambda model: model.name != registry.default_name)
-    if not registry.has_only_unshared and not registry.waiting_shared():
+    rows = await offered_models(request)
+    if not registry.has_only_unshared and not any(row.shared for row in rows):
         require_model(service, None)
-    shared = (service.model_name, *service.model_aliases) if service.model_name else ()
-    models = [_model(request, name) for name in shared]
-    models += [_waiting_model(request, model.name) for model in registry.waiting_shared()]
-    models.sort(key=lambda model: model["id"] != registry.default_name)
-    models += [_local_model(request, model) for model in local]
+    models = []
+    for row in rows:
+        models.append(_described(request, row))
+        if row.shared is not None and row.full_name == service.model_name:
+            models += [_model(request, name) for name in service.model_aliases]
     ids = [model["id"] for model in models] or [None]
     ends = {"first_id": ids[0], "last_id": ids[-1], "has_more": False}
     return JsonResponse({"object": "list", "data": models, **(ends if _is_anthropics(request) else {})})
@@ -73,11 +74,27 @@ async def one_model(request: Request) -> JsonResponse:
     name = request.path_params["name"]
     registry = registry_of(request)
     selection = await registry.select(name)
-    if selection.is_mesh_model and selection.name != service.model_name:
-        return JsonResponse(_waiting_model(request, selection.name))
-    if selection.is_mesh_model:
-        return JsonResponse(_model(request, name if name in service.model_aliases else service.model_name))
-    return JsonResponse(_local_model(request, next(one for one in registry.status() if one.name == selection.name)))
+    if selection.is_mesh_model and name in service.model_aliases and selection.name == service.model_name:
+        return JsonResponse(_model(request, name))
+    for row in await offered_models(request):
+        names = [row.full_name, *(copy.name for copy in row.copies)]
+        if selection.listed_name in names:
+            return JsonResponse(_described(request, row))
+    return JsonResponse(_model(request, selection.name))  # a program's own service, which has no status yet
+
+
+def _described(request: Request, row: ModelRow) -> dict[str, Any]:
+    """Return a model's entry. If it is listed under a short name, ``meshmoe.full_name`` has that of the status."""
+    if row.shared is not None and row.full_name == request.app.state.service.model_name:
+        model = _model(request, row.name)
+    elif row.shared is not None and not any(copy.context_tokens for copy in row.copies):
+        model = _waiting_model(request, row.name)
+    else:
+        model = _local_model(request, row.name, row.copies[0])
+    full_name = row.copies[0].name if "node" in model.get("meshmoe", {}) else row.full_name
+    if full_name != row.name:
+        model["meshmoe"] = {**model.get("meshmoe", {}), "full_name": full_name}
+    return model
 
 
 def _is_anthropics(request: Request) -> bool:
@@ -93,11 +110,11 @@ def _listed(request: Request, name: str, created_s: int) -> dict[str, Any]:
     return model
 
 
-def _local_model(request: Request, model: LocalModelStatus) -> dict[str, Any]:
-    own = {"kind": model.kind, "node": model.node, "loaded": model.memory_bytes > 0}
+def _local_model(request: Request, name: str, model: LocalModelStatus) -> dict[str, Any]:
+    own = {"kind": model.kind, "node": model.node, "loaded": model.context_tokens > 0}
     has_context = model.kind == "generate" and model.context_tokens > 0  # It depends on the memory at loading.
     context = _context_fields(request, model.context_tokens) if has_context else {}
-    return {**_listed(request, model.name, model.modified_s), **context, "meshmoe": own}
+    return {**_listed(request, name, model.modified_s), **context, "meshmoe": own}
 
 
 def _context_fields(request: Request, tokens: int) -> dict[str, Any]:

@@ -122,7 +122,7 @@ def build_app(
     app.state.usage = getattr(service, "usage", None) or UsageBook()
     app.state.request_queue = _request_queue(service)
     app.state.vector_queue = VectorQueue()
-    app.state.downloads = set()
+    app.state.downloads = {}
     app.state.choices = ModelChoices()
     app.state.tokenizers = WeakKeyDictionary()
     # Anything that implements `ServedModel` can be served too, without local models.

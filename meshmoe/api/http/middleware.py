@@ -34,6 +34,7 @@ from meshmoe.api.http.lan import Network, is_private_name, is_trusted, peer_addr
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.api.http.owner import OwnerAccess, keys_in
 from meshmoe.api.http.permissions import permission_for
+from meshmoe.api.ollama_create import FILES_ADVICE
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.mesh.admission.api_keys import KEY_PREFIX
 from meshmoe.network.key_directory import KeyDirectory, revoked_error
@@ -130,6 +131,8 @@ class Gate:
             if caller.revocation is not None:
                 nursery.start_soon(_cut_off_after, caller.revocation, scope)
             caller.require(needed, f"{scope['method']} {scope['path']}")
+            if scope["path"].startswith("/api/blobs/"):  # before its body, which is a whole model
+                raise RequestError(FILES_ADVICE, code="unsupported_parameter")
             body = await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)
             if caller.revocation is not None and caller.revocation.is_set():
                 raise revoked_error()

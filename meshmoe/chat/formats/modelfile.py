@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-import logging
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
@@ -20,8 +19,6 @@ from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.nesting import parse_json
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
-
-_log = logging.getLogger(__name__)
 
 REPEAT_LAST_N_DEFAULT = 64
 """The number of recent tokens to which Ollama applies its penalties."""
@@ -41,6 +38,11 @@ _ABILITIES = {
 """What a template can do: the fields that show it in Go, and a pattern that shows it in Jinja."""
 
 _CONTROL_TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
+
+_NO_TEXT = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]|probe of|\b(?:system|user|assistant|model|tool)\b|\\[nt]")
+"""Matches what marks the turns of a chat, and so tells the model nothing else."""
+
+_GO_STRING = re.compile(r'"(?:[^"\\]|\\.)*"|`[^`]*`')
 
 type _Share = Annotated[float, Meta(ge=0, le=1)]
 type _Penalty = Annotated[float, Meta(ge=-2, le=2)]
@@ -79,6 +81,12 @@ PARAMETER_NAMES = (
 class _Message(msgspec.Struct):
     role: Literal["system", "user", "assistant", "tool"]
     content: str = ""
+    images: Annotated[list[Any], Meta(max_length=0)] | None = None
+    tool_calls: Annotated[list[Any], Meta(max_length=0)] | None = None
+
+
+class _Unsupported(msgspec.Struct):
+    typical_p: Annotated[float, Meta(ge=1, le=1)] | None = None
 
 
 def keep_modelfile(modelfile: Modelfile, tokenizer: Any) -> None:
@@ -88,14 +96,16 @@ def keep_modelfile(modelfile: Modelfile, tokenizer: Any) -> None:
         CheckpointError: Its parameters or messages are invalid.
     """
     check_modelfile(modelfile)
-    # The digests of models that were pulled from Ollama's registry cover a list without the last field.
-    tokenizer.init_kwargs[_KEY] = list(modelfile[:-1] if modelfile.is_ollamas else modelfile)
+    # The digests of Ollama's models cover a list without the last two fields.
+    is_plain = modelfile.is_ollamas and not modelfile.is_template_chosen
+    tokenizer.init_kwargs[_KEY] = list(modelfile[:-2] if is_plain else modelfile)
 
 
 def check_modelfile(modelfile: Modelfile) -> None:
-    """Raise `CheckpointError` if a Modelfile's parameters or messages are invalid."""
+    """Raise `CheckpointError` if a Modelfile's parameters or messages are invalid, or cannot be applied."""
     sampling_of(modelfile)
     _decode(modelfile, "parameters", _Stops)
+    _decode(modelfile, "parameters", _Unsupported)
     context_tokens_of(modelfile)
     messages_of(modelfile)
 
@@ -188,9 +198,9 @@ def parameters_of(modelfile: Modelfile) -> dict[str, Any]:
     return _decode(modelfile, "parameters", dict[str, Any])
 
 
-def modelfile_text(name: str, modelfile: Modelfile | None) -> str:
-    """Write the file from which ``ollama create`` makes a copy of the model with this name."""
-    lines = [f"FROM {name}"]
+def modelfile_text(weights: str, modelfile: Modelfile | None, license_text: str = "") -> str:
+    """Write the file from which ``ollama create`` makes a copy of a model, given a name for its bare weights."""
+    lines = [f"FROM {weights}"]
     if modelfile is not None:
         texts = {"TEMPLATE": modelfile.template, "SYSTEM": modelfile.system, "RENDERER": modelfile.renderer}
         lines += [f"{command} {_quoted(text)}" for command, text in texts.items() if text]
@@ -198,6 +208,8 @@ def modelfile_text(name: str, modelfile: Modelfile | None) -> str:
             values = given if isinstance(given, list) else [given]
             lines += [f"PARAMETER {key} {_quoted(value)}" for value in values if value is not None]
         lines += [f"MESSAGE {role} {_quoted(content)}" for role, content in messages_of(modelfile)]
+    if license_text:
+        lines.append(f"LICENSE {_quoted(license_text)}")
     return "\n".join(lines) + "\n"
 
 
@@ -215,9 +227,10 @@ def is_base_model(tokenizer: Any) -> bool:
 def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
     """Give a tokenizer the chat format that Ollama would use: its renderer's, or else its Go template.
 
-    The GGUF file's own template stays if that format cannot be written, or if it can do more than the Go template. If
-    the file has none then, the tokenizer gets a template that refuses every chat with the reason. A Go template that
-    writes nothing but the prompt makes a base model (`is_base_model`).
+    The GGUF file's own template stands in if that format cannot be written, or if it can do more than the Go template,
+    but never for a template that a user has chosen or that has instructions of its own. If no template can apply the
+    Modelfile in full, the tokenizer gets one that refuses every chat with the reason. A Go template that writes
+    nothing but the prompt makes a base model (`is_base_model`).
     """
     tokenizer.template_before_modelfile = tokenizer.chat_template
     files_template = _files_template(tokenizer)
@@ -230,12 +243,22 @@ def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
         elif not tokenizer.chat_template:
             tokenizer.chat_template = _refusal(modelfile, f"its built-in renderer {modelfile.renderer}")
     elif translated is None or probed is None:
-        if template and not files_template:
-            _imitate(modelfile, tokenizer)
+        if template:
+            _stand_in(modelfile, tokenizer)
     elif probed.strip() == "probe of user" and not fields_in(template) & {"System", "Messages"}:
-        tokenizer.chat_template = _BASE_MODEL + files_template.removeprefix(_BASE_MODEL) if files_template else None
-    elif not _abilities_of_jinja(files_template) > _abilities_of_go(template):
-        tokenizer.chat_template = _completed(translated, template, tokenizer)
+        for_chats = translated if modelfile.is_template_chosen else files_template.removeprefix(_BASE_MODEL)
+        tokenizer.chat_template = _BASE_MODEL + for_chats if for_chats else None
+    else:
+        written = probed + (_probe(tokenizer, translated, "system", "user", "assistant", "user") or "")
+        may_stand_in = not modelfile.is_template_chosen and _has_words_of(written, files_template)
+        if not may_stand_in or not _abilities_of_jinja(files_template) > _abilities_of_go(template):
+            tokenizer.chat_template = _completed(translated, template, tokenizer, may_stand_in=may_stand_in)
+
+
+def _has_words_of(text: str, template: str) -> bool:
+    """Return whether a template has all words of a text, so that no instruction is lost if it stands in for that."""
+    words, own = (set(re.findall(r"\w+", _NO_TEXT.sub(" ", one.lower()))) for one in (text, template))
+    return words <= own
 
 
 def _abilities_of_go(template: str) -> set[str]:
@@ -248,7 +271,7 @@ def _abilities_of_jinja(template: str) -> set[str]:
     return {ability for ability, (_, pattern) in _ABILITIES.items() if re.search(pattern, template)}
 
 
-def _completed(translated: str, template: str, tokenizer: Any) -> str:
+def _completed(translated: str, template: str, tokenizer: Any, *, may_stand_in: bool) -> str:
     """Add what Ollama does around a Go template, and let the file's template handle tools if only that can."""
     files_template = _files_template(tokenizer)
     if "probe of tool" not in (_probe(tokenizer, translated, "user", "assistant", "tool") or ""):
@@ -257,7 +280,7 @@ def _completed(translated: str, template: str, tokenizer: Any) -> str:
         translated = "{{ bos_token }}" + translated
     if "tools" in _abilities_of_go(template):
         return SIGNATURE + translated
-    if "tools" in _abilities_of_jinja(files_template):
+    if may_stand_in and "tools" in _abilities_of_jinja(files_template):
         with_tools = files_template.removesuffix("\n")
         return f"{SIGNATURE}{{% if tools %}}\n{with_tools}{{% else %}}{translated}{{% endif %}}"
     # The API lists the tools itself if it finds the syntax of calls in a template.
@@ -265,20 +288,17 @@ def _completed(translated: str, template: str, tokenizer: Any) -> str:
     return f"{SIGNATURE}{translated}{{#- {syntax} #}}"
 
 
-def _imitate(modelfile: Modelfile, tokenizer: Any) -> None:
-    """Replace a Go template that cannot be translated by our template for the same turns, or else by a refusal."""
-    own = format_of(tokenizer) if tokenizer.chat_template else None
-    if own is None or not is_format_of(own, modelfile.template):
+def _stand_in(modelfile: Modelfile, tokenizer: Any) -> None:
+    """Replace a Go template that cannot be translated by the file's, by ours for the same turns, or by a refusal."""
+    files_template = _files_template(tokenizer)
+    own = format_of(tokenizer) if tokenizer.chat_template and not files_template else None
+    stand_in = tokenizer.chat_template if own is not None and is_format_of(own, modelfile.template) else files_template
+    # Of an action, only the strings in it can reach the prompt.
+    text = re.sub(r"(?s)\{\{.*?\}\}", lambda action: " ".join(_GO_STRING.findall(action[0])), modelfile.template)
+    if not stand_in or not _has_words_of(text, stand_in):
         tokenizer.chat_template = _refusal(modelfile, "a Go template that meshmoe cannot translate")
-        return
-    _log.warning(
-        "the Go template of Ollama's %s cannot be translated, so its chats get meshmoe's %s template, without any "
-        "instructions that the original contains",
-        modelfile.name,
-        own,
-    )
-    arrangement = arrangement_of(modelfile.template)
-    tokenizer.chat_template = SIGNATURE + arrangement + tokenizer.chat_template.removeprefix(SIGNATURE)
+    elif not files_template:
+        tokenizer.chat_template = SIGNATURE + arrangement_of(modelfile.template) + stand_in.removeprefix(SIGNATURE)
 
 
 def _probe(tokenizer: Any, template: str, *roles: str) -> str | None:
@@ -308,7 +328,7 @@ def _decode[T](modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}
 
 def _refusal(modelfile: Modelfile, means: str) -> str:
     reason = (
-        f"Ollama formats the chats of {modelfile.name} with {means}, and its file has no chat template; download the "
-        "model from Hugging Face with `meshmoe pull OWNER/NAME`"
+        f"Ollama formats the chats of {modelfile.name} with {means}, and its file has no template that does the same; "
+        "download the model from Hugging Face with `meshmoe pull OWNER/NAME`"
     )
     return f"{{{{ raise_exception({json.dumps(reason)}) }}}}"

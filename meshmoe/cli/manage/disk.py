@@ -21,6 +21,7 @@ from meshmoe.cli.starting.own_mesh import chosen_state_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
 from meshmoe.core.units import format_size
+from meshmoe.library.created import created_dir
 from meshmoe.library.dependents import what_depends_on
 from meshmoe.library.inventory import directory_bytes, folders, folders_bytes
 from meshmoe.library.places import list_copies
@@ -36,7 +37,12 @@ from meshmoe.state.paths import (
 )
 from meshmoe.state.security import KEY_FILE
 
-_WEIGHTS = {"fetched": "download of {}", "peers": "{}, copied from the mesh", "packed": "cache: packed copy of {}"}
+_WEIGHTS = {
+    "fetched": "download of {}",
+    "peers": "{}, copied from the mesh",
+    "packed": "cache: packed copy of {}",
+    "pinned": "{}, kept for created models",
+}
 
 _HEX = "[0-9a-f]"
 _DIGEST = _HEX * 40
@@ -142,6 +148,8 @@ def _other_files() -> Iterator[_Kept]:
         found.append(_Kept(f"chats of the web page of node {state.name}", state / CHATS_FILE, [state / CHATS_FILE]))
         others = _children(state, MODELS, KV_FILES, CHATS_FILE)
         found.append(_Kept(f"keys and membership of node {state.name}", state, others))
+    created = created_dir(download_dirs()[-1])
+    found.append(_Kept("Modelfiles of created models", created, list(created.glob("*.json*"))))
     found.append(_Kept("saved chats and input history", chats_dir(), [chats_dir()]))
     if settings_path().is_file():
         found.append(_Kept("settings", settings_path(), [settings_path()]))
@@ -193,8 +201,13 @@ def _confirm() -> None:
 
 def _erase() -> None:
     """Delete the weights by their own rules, which spare the user's files, and then all that is meshmoe's alone."""
+    for kept in list(_other_files()):  # first, so that no weights are kept for them
+        if kept.place == created_dir(download_dirs()[-1]):
+            _delete(kept)
     for folder in folders():
-        if folder.kind != "packed" and folder.directory.exists():
+        if folder.kind == "pinned":
+            _delete(_Kept("weights of created models", folder.directory, [folder.directory]))
+        elif folder.kind != "packed" and folder.directory.exists():
             try:
                 delete_model(str(folder.directory), None, force=True)
             except MeshmoeError as error:
@@ -221,7 +234,7 @@ def _own_directories() -> Iterator[Path]:
     if (storage := storage_dir()) is not None:
         yield from (storage, storage / "nodes")
     for downloads in download_dirs():
-        yield from (downloads, *downloads.glob("*"))
+        yield from (downloads, *downloads.glob("*"), created_dir(downloads), created_dir(downloads) / "weights")
     for cache in cache_dirs():
         yield from (cache, *(cache / name for name in (PACKED, *_BY_DIGEST)), *(cache / PACKED).glob("*"))
     for place in (place for state in state_dirs() if not _is_chosen(state) for place in weight_dirs(state)):

@@ -22,9 +22,11 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNo
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.library.created import find_created, remove_created
-from meshmoe.library.inventory import Folder, StoredModel, folders, replacement_for, stored_models
-from meshmoe.library.places import find_in_ollama, find_named, list_copies, own_models_dir
+from meshmoe.library import listing
+from meshmoe.library.created import find_created
+from meshmoe.library.inventory import Folder, folders, replacement_for, stored_models
+from meshmoe.library.listing import ModelRow
+from meshmoe.library.places import find_in_ollama, find_named, own_models_dir
 from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.native.packed_cache import PackedModel
 from meshmoe.status.schema import NodeStatus
@@ -40,7 +42,9 @@ _SOURCES = {
     "packed": "only a cache",
     "mesh": "served by the mesh",
 }
-"""The description of each `StoredModel.place`. That of a model which only other nodes have is its own."""
+"""The description of each `ModelRow.place`. That of a model which only other nodes have is its own."""
+
+_STATES = {"waiting": "waiting for its turn", "asleep": "asleep"}
 
 
 @click.command("list")
@@ -51,16 +55,17 @@ def list_models(as_json: bool, socket_path: Path) -> None:
 
     Commands that take a model accept these names. `meshmoe disk` lists all that meshmoe keeps on disk.
     """
-    models = stored_models()
+    status = None
     with suppress(NoNodeError):
-        models = _with_mesh(models, _status(socket_path))
+        status = _status(socket_path)
+    models = listing.list_models(status, stored_models())
     if as_json:
         click.echo(msgspec.json.encode(models).decode())
     else:
         _print([{"NAME": one.name, "SIZE": format_size(one.size_bytes), "WHERE": _where(one)} for one in models])
 
 
-def _where(model: StoredModel) -> str:
+def _where(model: ModelRow) -> str:
     where = _SOURCES.get(model.place, model.place)
     if model.source:
         where = f"created from {model.source}"
@@ -69,7 +74,8 @@ def _where(model: StoredModel) -> str:
     elif model.place == "ollama":
         where += _ollama_note(model.full_name, Path(model.path))
     packed = f"{format_size(model.packed_bytes)} packed" if model.packed_bytes else ""
-    return ", ".join(filter(None, (where, model.revision, packed)))
+    state = f"unavailable without {in_words(model.needs)}" if model.needs else _STATES.get(model.state)
+    return ", ".join(filter(None, (where, state, model.revision, packed)))
 
 
 def _ollama_note(name: str, path: Path) -> str:
@@ -81,45 +87,22 @@ def _ollama_note(name: str, path: Path) -> str:
     return f", not supported: use {replacement}" if (replacement := replacement_for(name, path)) else ""
 
 
-def _with_mesh(models: list[StoredModel], status: NodeStatus) -> list[StoredModel]:
-    """Put the mesh's model first, and add the local models that only a node knows of."""
-    if (served := status.model) is not None:
-        path = Path(served.path).resolve()
-        elsewhere = StoredModel(served.name, served.name, "mesh", served.path, 0)
-        own = next((one for one in models if Path(one.path) in (path, path.parent)), elsewhere)
-        mesh = msgspec.structs.replace(own, size_bytes=served.trunk_bytes + served.expert_bytes_total, place="mesh")
-        models = [mesh, *(one for one in models if one.name != mesh.name)]
-    for shared in status.shared_models:
-        if all(shared.name != one.name for one in models if one.place != "packed"):
-            models.append(StoredModel(shared.name, shared.name, "shared by the mesh", "", shared.size_bytes))
-    holders: dict[tuple[str, int], list[str]] = {}
-    for local in status.local_models:
-        if all(local.name not in (one.name, one.full_name) for one in models if one.place != "packed"):
-            holders.setdefault((local.name, local.size_bytes), []).append(local.node)
-    return models + [
-        StoredModel(name, name, f"on {in_words(nodes)}", "", size_bytes)
-        for (name, size_bytes), nodes in holders.items()
-    ]
-
-
 @click.command()
 @socket_option
 def ps(socket_path: Path) -> None:
     """List the models that are loaded, and the nodes that run them."""
     status = _status(socket_path)
-    pulled = [copy for copy in list_copies() if copy.pulled_as]
+    served = status.model if status.phase != "asleep" else None
     rows = []
-    if (served := status.model) is not None and status.phase != "asleep":
-        path = Path(served.path).resolve()
-        name = next((copy.pulled_as for copy in pulled if copy.path in (path, path.parent)), served.name)
-        nodes = [peer.node for peer in status.peers if peer.state == "alive" and (peer.experts_held or peer.is_self)]
-        until = _shared_until(socket_path, status) if status.serving.ready else "not serving yet"
-        rows.append(_running(name, status.model_bytes, served.context_tokens, nodes or [status.node], until))
-    for local in status.local_models:
-        if local.memory_bytes:
-            until = _until(local.expires_s)
-            name = next((copy.pulled_as for copy in pulled if copy.name == local.name), local.name)
-            rows.append(_running(name, local.memory_bytes, local.context_tokens, [local.node], until))
+    for row in listing.list_models(status):
+        if served is not None and row.shared is not None and row.full_name == served.name:
+            until = _shared_until(socket_path, status) if status.serving.ready else "not serving yet"
+            rows.append(_running(row.name, status.model_bytes, served.context_tokens, row.nodes, until))
+        loaded = (one for one in row.copies if one.memory_bytes)
+        rows += [
+            _running(row.name, one.memory_bytes, one.context_tokens, [one.node], _until(one.expires_s))
+            for one in loaded
+        ]
     if rows:
         _print(rows)
     elif status.serving.ready:
@@ -171,7 +154,7 @@ def stop(name: str, socket_path: Path) -> None:
             "with `meshmoe settings set shared-keep-alive 5m` and a restart, or stop the node with `meshmoe leave`"
         )
     own = (one for one in status.local_models if (one.name, one.node) == (model, status.node))
-    if is_awake or any(one.memory_bytes for one in own):
+    if is_awake or any(one.memory_bytes or one.context_tokens for one in own):
         raise MeshmoeError(f"{model} is answering requests: try again when they have finished")
 
 
@@ -193,7 +176,8 @@ def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Pat
             _require_known(name, state)
         while left:
             with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
-                _unload(NodeClient(socket_path), left[0])
+                if find_created(own_models_dir(), left[0]) is None:  # other names may have its weights
+                    _unload(NodeClient(socket_path), left[0])
             delete_model(left[0], state, force=force)
             del left[0]
             with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
@@ -229,10 +213,10 @@ def _require_known(name: str, state: Path | None) -> None:
 
 def delete_model(name: str, state: Path | None, *, force: bool) -> None:
     """Delete a model that is not loaded, and say what has gone. Raises as `remove_model`."""
-    from meshmoe.library.removal import remove_model
+    from meshmoe.library.removal import remove_created, remove_model
 
     if remove_created(own_models_dir(), name):
-        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
+        click.echo(f"deleted {name.strip()}")
         return
     try:
         deleted = remove_model(name, state, force=force)
@@ -270,7 +254,7 @@ def _unload(client: NodeClient, name: str) -> tuple[str, bool]:
     about = describe(client, available_name(client, name) or name)
     with client.post("/api/generate", {"model": about["id"], "keep_alive": 0}) as lines:
         list(lines)
-    return str(about["id"]), "node" not in about.get("meshmoe", {})
+    return str(about.get("meshmoe", {}).get("full_name", about["id"])), "node" not in about.get("meshmoe", {})
 
 
 def _status(socket_path: Path) -> NodeStatus:

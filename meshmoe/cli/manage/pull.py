@@ -38,7 +38,9 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import cache_dir, lock_directory, require_intact_blob
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.library.created import find_created
 from meshmoe.library.finding import Copy
+from meshmoe.library.hub_cache import is_offline
 from meshmoe.library.inventory import replacement_for
 from meshmoe.library.matching import best_match, is_among
 from meshmoe.library.offers import Offer
@@ -104,7 +106,8 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
     """
     settings = checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     asked = name.strip()
-    is_plain = not (target or revision)
+    created = find_created(own_models_dir(), asked)
+    is_plain = not (target or revision or created)
     if is_plain and (found := find_in_ollama(asked)) is not None and _can_use(found):
         _report_ollamas(found, as_json=as_json)
         return
@@ -117,12 +120,16 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
     try:
         with progress.reporting_retries():
             path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
-    except CheckpointError:
+    except MeshmoeError as error:
         if target is None:
             with suppress(OSError):  # a misspelled name leaves no empty directory behind
                 directory.rmdir()
-        raise
+        if created is None or not (isinstance(error, UnknownModelError) or is_offline()):
+            raise
+        progress.say(f"{created.name} was created on this machine, and stays as it is: {error}")
+        return
     note_pulled(asked, path if path.is_dir() else path.parent)
+    _take_name(name if revision else asked, progress)
     from meshmoe.encoders.embedding_files.files import kind_of
     from meshmoe.model.checkpoint import is_assistant
     from meshmoe.model.kinds import ROUTES
@@ -145,6 +152,16 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
     else:
         console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
         click.echo(name)
+
+
+def _take_name(name: str, progress: ProgressBars) -> None:
+    """Give a download its name in place of any created model, and have this machine's node see the change at once."""
+    from meshmoe.library.removal import remove_created
+
+    if remove_created(own_models_dir(), name):
+        progress.say(f"the download has replaced the model that was created as {name}")
+    with suppress(MeshmoeError):  # no node runs
+        NodeClient(noted_socket()).get("/v1/models")
 
 
 def _pack(path: Path, settings: Mapping[str, Any], progress: ProgressBars) -> None:
@@ -251,7 +268,9 @@ def _fetch_or_update(
     return path
 
 
-def _require_unneeded(directory: Path) -> None:
+def _prepare_update(directory: Path) -> None:
+    """Refuse to change files that a mesh needs, and keep those that a created model has."""
+    from meshmoe.library.creating import keep_weights
     from meshmoe.library.dependents import what_depends_on
 
     if loss := what_depends_on(directory):
@@ -259,32 +278,60 @@ def _require_unneeded(directory: Path) -> None:
             f"{loss}, so it is not changed: choose another directory with `meshmoe pull NAME --to DIR`, and "
             "switch the mesh to that with `meshmoe model use NAME`"
         )
+    keep_weights(own_models_dir(), directory)
 
 
 def _fetch_whole(name: str, revision: str | None, directory: Path, progress: ProgressBars) -> Path:
     """Download or update a model in a directory that the caller has locked. Returns the path to serve.
 
-    A first copy comes from a member of the mesh that has one. An update, or a copy that fails, comes from the hub.
+    The hub says which files it has. Those of a first copy come from a member of the mesh that has the same.
     """
     with progress.console.status(f"looking up {name}"):  # also covers the slow imports
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.library.hub.download import look_up
-        from meshmoe.library.hub.members import look_up_at_member
+        from meshmoe.library.hub.members import with_member
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
         offers = _offers_of(name) if is_unfinished(directory) and not _is_downloaded(name) else []
+    try:
+        with progress.console.status(f"looking up {name} on the hub"):
+            wanted = look_up(name, revision, directory, stock_for(directory))
+    except MeshmoeError as error:
+        if (
+            find_created(own_models_dir(), name)
+            or (path := _copy_unverified(name, offers, directory, progress, error)) is None
+        ):
+            raise
+        return path
     for offer in offers:
-        progress.say(f"copying {name} from {offer.node}")
+        if (from_member := with_member(wanted, offer, partial(_read_from_member, name, offer.node))) is not None:
+            progress.say(f"copying {name} from {offer.node}, verified by the hub's digests")
+            try:
+                return _fetch_files(name, from_member, directory, progress, is_on_hub=False)
+            except MeshmoeError as error:
+                progress.say(f"the copy from {offer.node} has failed: {error}")
+    return _fetch_files(name, wanted, directory, progress, is_on_hub=True)
+
+
+def _copy_unverified(
+    name: str, offers: list[Offer], directory: Path, progress: ProgressBars, why: MeshmoeError
+) -> Path | None:
+    """Take a member's model of some name, about which the hub says nothing. Returns None if no copy succeeds."""
+    from meshmoe.library.hub.members import look_up_at_member
+
+    for offer in offers:
+        revision = offer.origin.rpartition("@")[2][:12]
+        progress.warn(
+            f"copying {name} from {offer.node}, at revision {revision}, which the hub has not confirmed: {why}"
+        )
         try:
             read = partial(_read_from_member, name, offer.node)
             wanted = look_up_at_member(name, offer, read, directory, stock_for(directory))
             return _fetch_files(name, wanted, directory, progress, is_on_hub=False)
         except MeshmoeError as error:
             progress.say(f"the copy from {offer.node} has failed: {error}")
-    with progress.console.status(f"looking up {name} on the hub"):
-        wanted = look_up(name, revision, directory, stock_for(directory))
-    return _fetch_files(name, wanted, directory, progress, is_on_hub=True)
+    return None
 
 
 def _is_downloaded(name: str) -> bool:
@@ -319,7 +366,7 @@ def _fetch_files(name: str, wanted: HubModel, directory: Path, progress: Progres
     progress.say(f"{_describe(name, wanted)}: {count} {noun}, {format_size(wanted.size_bytes)}{skipped}")
     with _resumable(), progress:
         if is_on_hub:
-            found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
+            found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_prepare_update, directory))
         else:  # hashing along would ask the hub for headers
             found = download.fetch(wanted, directory, progress)
     remember(name, directory)
@@ -416,6 +463,10 @@ class ProgressBars:
         """Print a line above the bars."""
         self.console.print(addressed(line), markup=False, soft_wrap=True)
 
+    def warn(self, line: str) -> None:
+        """Print something that the user must know about the result."""
+        self.say(f"warning: {line}")
+
     @contextmanager
     def reporting_retries(self) -> Iterator[None]:
         """Report the hub's retries during the block. A person reads their warnings, and needs nothing more."""
@@ -472,6 +523,10 @@ class _JsonLines(ProgressBars):
             yield
         finally:
             log.removeFilter(report)
+
+    def warn(self, line: str) -> None:
+        """Print a warning as an activity."""
+        self._print(f"warning: {line}")
 
     def _print(self, activity: str) -> None:
         done_bytes, total_bytes = self._amounts

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.library.created", "meshmoe.library.places"]
+
 import os
 from pathlib import Path
 from typing import Any
 
 import click
 
-from meshmoe.cli.options import FILE, MODEL_OR_NAME, option, socket_option
+from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, option, socket_option
 from meshmoe.core.files import at_home, is_gguf
 from meshmoe.core.units import parse_tokens
+from meshmoe.library.created import find_created
+from meshmoe.library.places import find_named, own_models_dir
 from meshmoe.library.recommended import recommended_model
 from meshmoe.state.paths import shipped_names
 
@@ -75,7 +79,7 @@ def plan(
     if named is not None:
         if model is not None:
             raise click.UsageError("the model is given twice: keep either MODEL or --model")
-        model = MODEL_OR_NAME.convert(named, None, None)
+        model = _model_of(named)
     if options["typical"] and (topology is not None or options["added"]):
         raise click.UsageError("--typical compares single machines: leave out TOPOLOGY and --add")
     context_tokens = None if context is None else parse_tokens(context)
@@ -91,9 +95,15 @@ def _is_model(text: str) -> bool:
         return is_gguf(path)
     if text.lower().endswith(".toml") or text.lower() in shipped_names("topology"):
         return False
-    if recommended_model(text) is not None:
+    if recommended_model(text) is not None or "/" in text or ":" in text or path.suffix.lower() == ".gguf":
         return True
-    return os.path.exists(path) or "/" in text or ":" in text or path.suffix.lower() == ".gguf"  # noqa: PTH110
+    return os.path.exists(path) or find_named(text) is not None  # noqa: PTH110
+
+
+def _model_of(text: str) -> Path | str:
+    """Resolve a model argument. A created model is planned for like any other, because only its weights matter."""
+    is_created = find_created(own_models_dir(), text) is not None
+    return (MODEL if is_created else MODEL_OR_NAME).convert(text, None, None)
 
 
 @click.command()

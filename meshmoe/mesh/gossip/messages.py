@@ -378,6 +378,8 @@ class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
     context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)] = 0
     expires_s: UnixS | None = None
     offer: ModelOffer | None = None
+    is_exact: bool = False
+    """Whether neither the owner nor the tag of its name may be left out."""
 
 
 class LocalModels(msgspec.Struct, frozen=True, array_like=True):

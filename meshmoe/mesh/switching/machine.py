@@ -83,12 +83,19 @@ class Propose:
 
 
 @dataclass(frozen=True, slots=True)
-class Relist:
-    """A user changes the list of shared models. If ``dropped`` is the current one, the mesh then serves none."""
+class MakeDefault:
+    """A user makes one of the shared models the default one."""
 
-    models: tuple[SharedRef, ...]
+    model: SharedRef
     wall_ms: int
-    dropped: ModelRef | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Unshare:
+    """A user stops sharing a model. If it is the current one, the mesh then serves none."""
+
+    model: ModelRef
+    wall_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +164,8 @@ class Wake:
     """The time from `SwitchMachine.next_deadline` has come."""
 
 
-type SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | ModelDropped | ModelChosen) | (
-    Prepared | Failed | Drained | Coverage | Wake
+type SwitchEvent = (Propose | MakeDefault | Unshare | LedgerReceived | PeersChanged | ModelDropped) | (
+    ModelChosen | Prepared | Failed | Drained | Coverage | Wake
 )
 
 
@@ -284,6 +291,7 @@ class SwitchMachine:
         self._take_in(event)
         out: list[SwitchEffect] = []
         self._judge_loading(now)
+        self._drop_unshared()
         self._follow_proposal(out)
         self._judge_proposal(now, out)
         self._follow_proposal(out)
@@ -300,11 +308,13 @@ class SwitchMachine:
                 number = max(wall_ms, self.ledger.last_id[0] + 1)
                 switch = Switch(number, self._node, model, previous, forced, may_sleep=may_sleep, is_turn=is_turn)
                 self._record(Ledger(proposed=switch))
-            case Relist(models, wall_ms, dropped):
+            case MakeDefault(shared, wall_ms):
+                self.ledger = self.ledger.with_default((max(wall_ms, self.ledger.last_id[0] + 1), self._node), shared)
+            case Unshare(model, wall_ms):
                 number = max(wall_ms, self.ledger.last_id[0] + 1)
-                self.ledger = self.ledger.listing((number, self._node), models)
-                if dropped is not None and self.ledger.model_digest in (None, dropped.digest):
-                    self._record(Ledger(Switch(number, self._node, NO_MODEL, dropped, stage="held")))
+                self.ledger = self.ledger.without((number, self._node), model)
+                if self.ledger.model_digest in (None, model.digest):
+                    self._record(Ledger(Switch(number, self._node, NO_MODEL, model, stage="held")))
             case LedgerReceived(ledger):
                 self._record(ledger)
             case PeersChanged(reports):
@@ -369,8 +379,6 @@ class SwitchMachine:
         elif not late:
             previous = self.ledger.model or proposal.previous
             decided = replace(proposal, stage="loading", previous=previous, previous_may_sleep=self.ledger.may_sleep)
-            if (before := self.ledger.decided) is not None:  # The list takes over what the earlier switch has added.
-                self.ledger = self.ledger.listing(before.id, self.ledger.shared_models)
             self._record(Ledger(decided))
         elif not self._fetching:
             self._fetching = True
@@ -396,6 +404,13 @@ class SwitchMachine:
                 return
         self._unheld.has_lasted(None, now)
         self._load_stalled.has_lasted(None, now)
+
+    def _drop_unshared(self) -> None:
+        """Serve no model if another node has unshared the current one meanwhile. All nodes derive the same record."""
+        decided = self.ledger.decided
+        model = self.ledger.model
+        if decided is not None and model is not None and self.ledger.serves_unshared:
+            self._record(Ledger(Switch(decided.number + 1, decided.by, NO_MODEL, model, stage="held")))
 
     def _follow_decision(self, now: float, out: list[SwitchEffect]) -> None:
         """Give up the wrong model, once no node has a request that may need this node's experts."""

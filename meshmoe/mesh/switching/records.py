@@ -123,25 +123,38 @@ class SharedRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SharedList(msgspec.Struct, frozen=True, array_like=True):
-    """The models that the mesh shares, the default one first. It includes the switches up to its ``id``."""
+    """The shared models as earlier releases stored them, the default one first, with the switches up to ``id``."""
 
     id: SwitchId
     models: tuple[SharedRef, ...]
 
 
-_LIST_BYTES_MAX = 3072
-"""The models that were shared longest ago are forgotten beyond this size, which holds about 16."""
+class Sharing(msgspec.Struct, frozen=True, array_like=True):
+    """The latest that a user has asked for one model: to share it, or to stop that if ``model`` is None."""
+
+    id: SwitchId
+    digest: Digest
+    model: SharedRef | None = None
+
+
+_FIRST: SwitchId = (1, "0")
+"""Precedes every change. The model that a mesh began with is shared from then on."""
+
+_SHARINGS_BYTES_MAX = 5120
+"""The oldest records are forgotten beyond this size, which holds about 20 shared models and as many former ones."""
 
 
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """The last decided switch, any later proposal, and the shared models. Its gossip key is ``ledger``.
 
-    The first two are kept apart so that a proposal that fails cannot undo a switch that has succeeded elsewhere.
+    The first two are kept apart so that a proposal that fails cannot undo a switch that has succeeded elsewhere. Each
+    model has its own record in ``sharings``, so that changes to different models commute.
     """
 
     decided: Switch | None = None
     proposed: Switch | None = None
     shared: SharedList | None = None
+    sharings: tuple[Sharing, ...] = ()
 
     def __post_init__(self) -> None:
         """Validate the stages. msgspec also calls this when it decodes."""
@@ -162,22 +175,38 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
             proposed = None
         lists = filter(None, (self.shared, other.shared))
         shared = max(lists, key=lambda one: (one.id, msgspec.msgpack.encode(one)), default=None)
-        return Ledger(decided, proposed, shared)
+        sharings = _latest_sharings([*self._all_sharings(), *other._all_sharings()])
+        while len(sharings) > 1 and len(msgspec.msgpack.encode([shared, sharings])) > _SHARINGS_BYTES_MAX:
+            sharings.pop()
+        return Ledger(decided, proposed, shared, tuple(sharings))
+
+    def _all_sharings(self) -> list[Sharing]:
+        """Return the records, and those that the decided switch implies: both of its models are shared."""
+        found = list(self.sharings)
+        if (switch := self.decided) is not None:
+            found.append(Sharing(_FIRST, switch.previous.digest, SharedRef(switch.previous, switch.previous_may_sleep)))
+            if switch.stage == "held" and not switch.is_turn:
+                found.append(Sharing(switch.id, switch.model.digest, SharedRef(switch.model, switch.may_sleep)))
+        return [one for one in found if one.digest != NO_MODEL.digest]
+
+    def _listed(self) -> list[Sharing]:
+        """Return one record for each model that is or was shared, the latest first."""
+        stored = self.shared
+        found = [one for one in _latest_sharings(self._all_sharings()) if stored is None or one.id > stored.id]
+        earlier = [] if stored is None else [Sharing(stored.id, one.ref.digest, one) for one in stored.models]
+        return found + [one for one in earlier if all(one.digest != other.digest for other in found)]
 
     @property
     def last_id(self) -> SwitchId:
         """The id of the latest record."""
-        return max((one.id for one in (self.latest, self.shared) if one is not None), default=(0, "-"))
+        return max((one.id for one in (self.latest, self.shared, *self.sharings) if one is not None), default=(0, "-"))
 
     @property
     def shared_models(self) -> tuple[SharedRef, ...]:
         """The models that take turns, the default one first. Empty if no switch has been decided."""
-        models = [] if self.shared is None else list(self.shared.models)
+        models = [one.model for one in self._listed() if one.model is not None]
         if (switch := self.decided) is not None:
-            is_listed = self.shared is not None and self.shared.id >= switch.id
-            is_chosen = not is_listed and not switch.is_turn and switch.stage != "reverted"
-            if self.shared is None:
-                models.append(SharedRef(switch.previous, switch.previous_may_sleep))
+            is_chosen = switch.stage == "loading" and not switch.is_turn
             models.insert(0 if is_chosen else len(models), SharedRef(self._outcome, self.may_sleep))
         by_name: dict[str, SharedRef] = {}
         for one in models:  # A new revision replaces the model of its name, unless that is still the current one.
@@ -187,11 +216,22 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
                 by_name.setdefault(one.ref.digest if is_current and one.ref.name in by_name else one.ref.name, one)
         return tuple(by_name.values())
 
-    def listing(self, switch: SwitchId, models: tuple[SharedRef, ...]) -> Ledger:
-        """Return the ledger with another list of shared models."""
-        while len(models) > 1 and len(msgspec.msgpack.encode(models)) > _LIST_BYTES_MAX:
-            models = models[:-1]
-        return self.merged(Ledger(shared=SharedList(switch, models)))
+    def with_default(self, change: SwitchId, model: SharedRef) -> Ledger:
+        """Return the ledger in which a model is shared, and is the default one."""
+        return self.merged(Ledger(sharings=(Sharing(change, model.ref.digest, model),)))
+
+    def without(self, change: SwitchId, model: ModelRef) -> Ledger:
+        """Return the ledger in which a model is not shared, and neither are the revisions that it has replaced."""
+        shown = {one.ref.digest for one in self.shared_models}
+        named = [one.digest for one in self._listed() if one.model is not None and one.model.ref.name == model.name]
+        digests = {model.digest, *(digest for digest in named if digest not in shown)}
+        return self.merged(Ledger(sharings=tuple(Sharing(change, digest) for digest in digests)))
+
+    @property
+    def serves_unshared(self) -> bool:
+        """Whether the last switch has ended with a model that a user has stopped sharing."""
+        is_settled = self.decided is not None and self.loading is None
+        return is_settled and any(one.digest == self.model_digest and one.model is None for one in self._listed())
 
     @property
     def model(self) -> ModelRef | None:
@@ -241,6 +281,14 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         for switch in filter(None, (self.preparing, self.loading)):
             models += [switch.model, switch.previous]
         return {model.digest for model in models if model is not None}
+
+
+def _latest_sharings(records: list[Sharing]) -> list[Sharing]:
+    """Return the latest record of each model, the latest of all first. The encoding breaks ties."""
+    by_digest: dict[str, Sharing] = {}
+    for one in sorted(records, key=lambda one: (one.id, msgspec.msgpack.encode(one)), reverse=True):
+        by_digest.setdefault(one.digest, one)
+    return list(by_digest.values())
 
 
 def _later(one: Switch | None, other: Switch | None) -> Switch | None:

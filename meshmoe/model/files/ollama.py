@@ -22,7 +22,7 @@ from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, decode_text, path_setting
 from meshmoe.core.nesting import parse_json
-from meshmoe.model.files.local import origin_of
+from meshmoe.model.files.local import origin_of, weight_files
 from meshmoe.model.files.names import HubName, short_name_of
 
 logger = logging.getLogger(__name__)
@@ -196,6 +196,18 @@ def modelfile_beside(weights: Path) -> Modelfile | None:
         raise CheckpointError(f"a file beside {weights} is damaged ({error}): delete it, and pull again") from None
     name = short_name_of(HubName(origin.repository, origin.tag))
     return _modelfile(name, config, texts)
+
+
+def license_of(name: str, model: Path) -> str:
+    """Return the licenses of one of `ollama_models`, or of a model that was pulled from the registry. Blocks."""
+    with suppress(*_DAMAGED, KeyError):
+        if model.parent.name != "blobs":
+            paths = (file.with_suffix(".license") for file in weight_files(model))
+            return "".join(decode_text(_read_small(path)) for path in paths if path.exists())
+        directory = model.parent.parent
+        layers = _by_weights(manifests_in(directory)[name], directory)[model].layers or ()
+        return "\n".join(_text_of(layer, directory) for layer in layers if layer.media_type.endswith(".license"))
+    return ""
 
 
 def runner_rank(runner: str) -> int:

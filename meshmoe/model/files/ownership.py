@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 FOUND_FILE = ".found"
 """In downloads of earlier releases: the files that were in the directory first, and are the user's own."""
 
-_SMALL_BYTES = 32 << 20
+SMALL_BYTES = 32 << 20
 """Smaller files are always hashed, because file times are too coarse to show an edit that follows at once."""
 
 _SAME_WRITE_NS = 2_000_000_000
@@ -91,7 +91,7 @@ def is_ours(path: Path) -> bool:
     now = _entry(path, written.digest)
     if not written.digest:  # a copy or a move changes the status time
         return (now.size_bytes, now.modified_ns) == (written.size_bytes, written.modified_ns)
-    if now == written and now.size_bytes > _SMALL_BYTES:
+    if now == written and now.size_bytes > SMALL_BYTES:
         return True
     return now.size_bytes == written.size_bytes and file_digest(path, written.digest) == written.digest
 

@@ -112,6 +112,6 @@ class FileServer:
 
 def _has_hub_name(entry: CatalogEntry, name: str) -> bool:
     """Return whether a model is the one that a download with this name would get."""
-    if entry.is_ollamas:
+    if entry.place == "ollama":
         return is_taken(name, [f"{LIBRARY_HOST}/{entry.name}"])
-    return not entry.created and not entry.is_lm_studios and "/" in entry.name and is_taken(name, [entry.name])
+    return entry.place in ("fetched", "hub cache") and is_taken(name, [entry.name])

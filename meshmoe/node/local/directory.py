@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -18,18 +18,19 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_age
 from meshmoe.encoders.embedding_files.files import kind_of
 from meshmoe.library.history import ModelHistory
-from meshmoe.library.matching import DEFAULT_NAME, best_match, is_among, is_taken
+from meshmoe.library.matching import DEFAULT_NAME, Names, best_match, exact_names, is_among
 from meshmoe.library.places import listed_library_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import SharedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.names import LIBRARY_HOST, HubName, parse_hub_name
 from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.listing import Listing
 from meshmoe.node.local.references import References
 from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
@@ -68,7 +69,7 @@ class Selection(NamedTuple):
         kind: The requests that it answers.
         entry: Its files, if it is a local model of this node.
         peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
-        modelfile: For the mesh's model, the one that the name has on this node, if any.
+        modelfile: The one that the name has on this node, if any.
         shared: Which of the mesh's shared models it is; None means the current one.
     """
 
@@ -82,12 +83,30 @@ class Selection(NamedTuple):
     @property
     def listed_name(self) -> str:
         """The name of the model with its Modelfile."""
-        return self.name if self.modelfile is None else self.modelfile.name
+        return self.name if self.modelfile is None or self.entry is not None else self.modelfile.name
 
     @property
     def is_mesh_model(self) -> bool:
         """Whether the mesh shares it."""
         return self.entry is None and not self.peers
+
+
+class _Index(NamedTuple):
+    """The names that a node knows. It is built when they change, so that a request only looks its name up.
+
+    Attributes:
+        mesh: All names of the mesh's current model.
+        own: This node's local models, except those with one of these names.
+        own_names: Their names.
+        peers_names: Those of the local models of all other members, running or not.
+        shared_weights: The files on this node's disk that the mesh's current model has.
+    """
+
+    mesh: Names
+    own: dict[str, CatalogEntry]
+    own_names: Names
+    peers_names: Names
+    shared_weights: set[Weights]
 
 
 class ModelDirectory:
@@ -110,6 +129,7 @@ class ModelDirectory:
         """Whether a request has named the bundled model."""
         self._saving = trio.Lock()
         self._listing = Listing(self._note_scan)
+        self._indexed: tuple[object, _Index] | None = None
 
     @property
     def _node(self) -> Host:
@@ -141,7 +161,7 @@ class ModelDirectory:
         others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
         await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
         await self._listing.refresh(is_needed=True)
-        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self._index().mesh]):
             raise RequestError(f"another model is already named {name!r}: rename {path}", http_status=409)
         return name
 
@@ -191,46 +211,67 @@ class ModelDirectory:
 
     # -- names -------------------------------------------------------------------------------------------------------
 
-    def mesh_names(self) -> list[str]:
-        """Return all names of the mesh's model, including those that it was downloaded under."""
-        if not self.mesh.model_name:
-            return []
-        names = [self.mesh.model_name, *self.mesh.model_aliases]
-        if (source := self._node.model_source) is None:
-            return names
-        if (origin := parse_hub_name(source.origin)) is not None:
-            names += [str(HubName(origin.repository, origin.tag)), source.origin]
-        names += filter(None, [source.hub_name])
-        same = [one for one in self._listing.entries.values() if _is_same_model(self._places(one), source.places)]
-        # Ollama's other names for the file have Modelfiles of their own.
-        return names + [entry.name for entry in same if source.ollama_name in ("", entry.name) and not entry.created]
+    def _index(self) -> _Index:
+        """Return the index of all names. It is built again only if something that it depends on has changed."""
+        network = self._node.network
+        announced = [view.models for view in self._serving_peers().values()]
+        absent = [] if network is None else network.peers.roster.unavailable(network.gossip.view.nodes)
+        remembered = [record.models or {} for record in absent]
+        shared = self._node.model_source, self._shared_models(), self.mesh.model_name, self.mesh.model_aliases
+        key = self._listing.entries, announced, remembered, shared
+        index = self._indexed[1] if self._indexed is not None and self._indexed[0] == key else None
+        if index is None:
+            theirs = [model for models in announced for model in models]
+            names = [*(model.name for model in theirs), *(name for models in remembered for name in models)]
+            index = self._build_index(names, {model.name for model in theirs if model.is_exact})
+        self._indexed = key, index  # the new key's parts are compared by identity next time
+        return index
 
-    def listed_name(self, name: str) -> str:
-        """Return the short name with which a model was pulled, or else the model's own name."""
-        names = self.mesh_names() if name == self.mesh.model_name else [name]
-        if any(
-            "@" in one and one in self._listing.entries for one in names
-        ):  # the short name means an update of it now
-            return name
-        short_names = [self._listing.catalog.pulled_as.get(one) for one in names]
-        if name == self.mesh.model_name:  # another member may have pulled it
-            origins = [parse_hub_name(one) for one in names if one.startswith(f"{LIBRARY_HOST}/")]
-            short_names += [listed_library_name(origin) for origin in origins if origin is not None]
-        return next(filter(None, short_names), name)
+    def _build_index(self, peers_names: Sequence[str], peers_exact: set[str]) -> _Index:
+        entries = self._listing.entries.values()
+        source = self._node.model_source
+        names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
+        same = []
+        if source is not None and names:
+            same = [one for one in entries if one.has_files and _is_same_model(self._places(one), source.places)]
+            if (origin := parse_hub_name(source.origin)) is not None:
+                names += [str(HubName(origin.repository, origin.tag)), source.origin]
+            names += filter(None, [source.hub_name, *_plain_names(same, source.ollama_name)])
+        exact = {entry.name for entry in entries if entry.is_exact}
+        mesh = Names(names, exact)
+        taken = Names([DEFAULT_NAME, *mesh, self._short_name(names)])
+        digests = {model.digest for model in self._shared_models()}
+        usable = (one for one in entries if one.has_files or (one.created and one.created.shared_digest in digests))
+        own = {entry.name: entry for entry in usable if not taken.takes(entry.name)}
+        own_names = Names(own, exact)
+        # A peer's download of ``ollama.com/NAME`` does not answer for the ``NAME:latest`` that was created here.
+        others = [name for name in peers_names if name in own or not own_names.takes(exact_names(name)[-1])]
+        theirs = Names((name for name in others if not mesh.takes(name)), peers_exact)
+        return _Index(mesh, own, own_names, theirs, {entry.weights for entry in same})
+
+    def mesh_names(self) -> list[str]:
+        """Return all names of the mesh's current model, including those that it was downloaded under."""
+        return list(self._index().mesh)
+
+    def _short_name(self, names: Sequence[str]) -> str:
+        """Return the short name with which a model that has these names was pulled, on any member. It may be empty."""
+        entries = [self._listing.entries[name] for name in names if name in self._listing.entries]
+        if any("@" in entry.name for entry in entries):  # the short name means an update of it now
+            return ""
+        origins = [parse_hub_name(name) for name in names if name.startswith(f"{LIBRARY_HOST}/")]
+        short_names = [*(entry.short_name for entry in entries), *map(listed_library_name, filter(None, origins))]
+        return next(filter(None, short_names), "")
 
     def _own(self) -> dict[str, CatalogEntry]:
-        """Return this node's local models, except those with a name of the mesh's model."""
-        taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
-        usable = [entry for entry in self._listing.entries.values() if entry.has_files or self._on_shared(entry)]
-        return {entry.name: entry for entry in usable if not is_taken(entry.name, taken)}
+        return self._index().own
 
-    def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
-        """Return the peers' local models by name. The reference comes first, and then the oldest member."""
+    def _of_peers(self, name: str | None = None) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
+        """Return the peers' local models by name, or only one. The reference comes first, then the oldest member."""
         views = self._serving_peers()
         members = self._node.network.peers.roster.records if self._node.network is not None else {}
-        taken = self.mesh_names()
+        names = self._index().peers_names if name is None else {name}
         ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
-        pairs = [(view, model) for view in ordered for model in view.models if not is_taken(model.name, taken)]
+        pairs = [(view, model) for view in ordered for model in view.models if model.name in names]
 
         def is_stand_in(pair: tuple[NodeView, LocalModelInfo]) -> bool:
             reference = self.references.get(pair[1].name)
@@ -245,11 +286,10 @@ class ModelDirectory:
         """Return, by model name, the members that have a local model but take no requests now."""
         found: dict[str, list[MemberRecord]] = {}
         if (network := self._node.network) is not None:
-            taken = self.mesh_names()
+            names = self._index().peers_names
             for record in network.peers.roster.unavailable(network.gossip.view.nodes):
-                for name in record.models or ():
-                    if not is_taken(name, taken):
-                        found.setdefault(name, []).append(record)
+                for name in filter(names.__contains__, record.models or ()):
+                    found.setdefault(name, []).append(record)
         return found
 
     def require_present(self, name: str, node: NodeId) -> None:
@@ -275,9 +315,9 @@ class ModelDirectory:
         """Return, for each running or absent member that has any, its local models that no other serving node has."""
         if (network := self._node.network) is None:
             return {}
-        taken = self.mesh_names()
+        taken = self._index().mesh
         found = network.peers.roster.only_models(network.gossip.view.nodes)
-        found = {node: [name for name in names if not is_taken(name, taken)] for node, names in found.items()}
+        found = {node: [name for name in names if not taken.takes(name)] for node, names in found.items()}
         return {node: names for node, names in found.items() if names}
 
     def names_of(self, kind: ModelKind) -> list[str]:
@@ -304,27 +344,40 @@ class ModelDirectory:
 
     def _modelfile_of_shared(self, name: str) -> Modelfile | None:
         source = self._node.model_source
-        pulled = [one for one in self.mesh_names() if one.startswith(f"{LIBRARY_HOST}/")]
+        index = self._index()
+        pulled = [one for one in index.mesh if one.startswith(f"{LIBRARY_HOST}/")]
         for one in (name, source.ollama_name, *pulled) if source is not None else ():
             entry = self._listing.entries.get(one)
-            if entry is not None and entry.modelfile is not None and self._has_shared_files(entry):
+            if entry is not None and entry.modelfile is not None and entry.weights in index.shared_weights:
                 return entry.modelfile
         return None
 
     def _on_shared(self, entry: CatalogEntry) -> Selection | None:
-        """Select the shared model whose weights a created model has, with its Modelfile. None if there is none."""
-        if entry.created is None:
-            return None
+        """Select the shared model whose weights a name has, with the name's Modelfile. None if there is none."""
         source = self._node.model_source
-        digest = entry.created.shared_digest
-        if source is not None and entry.has_files and self._has_shared_files(entry):
+        digest = "" if entry.created is None else entry.created.shared_digest
+        if source is not None and entry.modelfile is not None and entry.weights in self._index().shared_weights:
             digest = source.manifest.model_digest
         shared = next((model for model in self._shared_models() if model.digest == digest), None)
         return None if shared is None else Selection(shared.name, shared=shared, modelfile=entry.modelfile)
 
-    def _has_shared_files(self, entry: CatalogEntry) -> bool:
-        source = self._node.model_source
-        return source is not None and _is_same_model(self._places(entry), source.places)
+    def entry_of(self, selection: Selection) -> CatalogEntry | None:
+        """Return a selected model's entry on this node's disk. A shared one may have it under another name."""
+        if not selection.is_mesh_model:
+            return selection.entry
+        names = [selection.listed_name, *(self.mesh_names() if selection.name == self.mesh.model_name else ())]
+        index = self._index()
+        entries = filter(None, map(self._listing.entries.get, names))
+        return next((one for one in entries if one.weights in index.shared_weights or self._on_shared(one)), None)
+
+    def _names_of_waiting(self, ref: ModelRef) -> list[str]:
+        """Return the other names of a shared model that this node has not opened."""
+        known = None if self._switcher is None else self._switcher.history.of_digest(ref.digest)
+        if known is None or not known.path:
+            return [ref.hub_name]
+        path = Path(known.path)
+        same = [one for one in self._listing.entries.values() if _is_same_model((one.path, one.path), (path, path))]
+        return _plain_names(same, known.ollama_name) or [ref.hub_name]
 
     def shared_status(self) -> list[SharedModelStatus]:
         """List the models that the mesh shares, the default one first."""
@@ -333,24 +386,24 @@ class ModelDirectory:
         current = self._shared.current()
         refs = {known.ref.digest: known.ref for known in self._switcher.history.models}
         refs |= {one.ref.digest: one.ref for one in self._switcher.ledger.shared_models}
-        sizes = {digest: ref.trunk_bytes + ref.expert_bytes_total for digest, ref in refs.items()}
-        return [
-            SharedModelStatus(
+        found = []
+        for place, model in enumerate(self._shared_models()):
+            ref = refs.get(model.digest)
+            source = self._node.model_source
+            is_open = source is not None and source.manifest.model_digest == model.digest
+            names = self.mesh_names() if is_open or ref is None else self._names_of_waiting(ref)
+            status = SharedModelStatus(
                 name=model.name,
                 digest=model.digest,
-                size_bytes=sizes.get(model.digest, 0),
+                size_bytes=0 if ref is None else ref.trunk_bytes + ref.expert_bytes_total,
                 is_current=model == current,
                 is_default=place == 0,
                 may_sleep=model == current and self._shared.table.machine.may_sleep,
+                short_name=self._short_name(names),
+                aliases=[name for name in names if name and name != model.name],
             )
-            for place, model in enumerate(self._shared_models())
-        ]
-
-    def waiting_shared(self) -> list[SharedModelStatus]:
-        """List the shared models that this node has not opened, unless they are listed as local ones."""
-        local = [*self._own(), *self._of_peers()]
-        others = (model for model in self.shared_status() if model.name != self.mesh.model_name)
-        return [model for model in others if best_match(model.name, [local]) is None]
+            found.append(status)
+        return found
 
     def holders_of(self, name: str) -> list[NodeId]:
         """Return the peers that have a local model of some name."""
@@ -374,6 +427,11 @@ class ModelDirectory:
         if shared := self._shared_models():
             return shared[0].name
         return self._usage.last_name if self.shares_none else self.mesh.model_name
+
+
+def _plain_names(entries: Iterable[CatalogEntry], ollama_name: str) -> list[str]:
+    """Select, among the names of a shared model's files, those that have no other Modelfile than it has."""
+    return [entry.name for entry in entries if ollama_name in ("", entry.name) and entry.created is None]
 
 
 def _checked_name(path: Path, cache_dir: Path) -> str:

@@ -10,8 +10,9 @@ from meshmoe.core.checksums import checksum_of
 from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.local import other_files, weight_files
 from meshmoe.model.store.manifest import cached_digest, fingerprint
-from meshmoe.node.local.catalog import CatalogEntry, model_files, modelfile_of
+from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.state.settings import NodeSettings
 
 _CACHED_BYTES_MIN = 32 << 20
@@ -27,12 +28,12 @@ def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
         CheckpointError, OSError: The files cannot be read.
     """
     facts: list[object] = [entry.kind]
-    weights, others = model_files(entry.path)
+    others = other_files(entry.path)
     if entry.kind == "generate":
         checkpoint = Checkpoint.open(entry.path, cache_dir=settings.cache_dir)
         facts.append(checkpoint.manifest(cache_dir=settings.cache_dir).model_digest)
     else:
-        others = [*weights, *others]
+        others = [*weight_files(entry.path), *others]
     facts += [(path.name, _checksum(path, settings.cache_dir)) for path in others]
     if (modelfile := modelfile_of(entry)) is not None:
         facts.append(modelfile)

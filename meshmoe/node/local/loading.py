@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
+from gguf import LlamaFileType
 
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.modelfile import add_modelfile
 from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.files import is_gguf
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import is_memory_limited
 from meshmoe.encoders.embedding import Embedder, memory_needed
@@ -32,13 +34,15 @@ from meshmoe.mesh.memory.division import context_loss, usable_offer
 from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes, with_resident_weights
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.local import weight_files
+from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.store.forms import Conditions, may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
-from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
+from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
@@ -59,6 +63,7 @@ class ModelCard(NamedTuple):
     """What is known about a model without loading its weights.
 
     ``tokenizer`` is None unless it generates text, and ``dimensions`` is 0 unless it computes embeddings.
+    ``storage`` has the format of its files, its number of parameters and its quantization, as Ollama shows them.
     """
 
     family: str
@@ -67,6 +72,7 @@ class ModelCard(NamedTuple):
     sampling: Mapping[str, float]
     has_vision: bool
     dimensions: int = 0
+    storage: tuple[str, str, str] = ("", "", "")
 
 
 def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
@@ -80,7 +86,9 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
         is_plain = entry.kind == "embed" and not model.projections
         dimensions = len(model.pooling) * int(model.config.hidden_size) if is_plain else 0
         dimensions = min(dimensions, model.dimensions_max or dimensions)
-        return ModelCard(str(model.config.model_type), model.tokens_max, None, {}, False, dimensions)
+        return ModelCard(
+            str(model.config.model_type), model.tokens_max, None, {}, False, dimensions, _encoder_storage(entry)
+        )
     return card_of(Checkpoint.open(entry.path, cache_dir=cache_dir), modelfile_of(entry))
 
 
@@ -92,7 +100,34 @@ def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vis
     tokenizer = load_tokenizer(source.directory)
     add_modelfile(modelfile, tokenizer)
     sampling = recommended_sampling(generation_config_of(source))
-    return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision)
+    return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision, storage=storage_of(source))
+
+
+def storage_of(source: WeightSource) -> tuple[str, str, str]:
+    """Return `ModelCard.storage`. Weights from peers have no format of files."""
+    size_bytes = source.trunk_bytes + sum(layer.expert_bytes * layer.n_experts for layer in source.layers)
+    count = 8 * size_bytes / source.weight_bits
+    scale, letter = next((unit for unit in ((1e9, "B"), (1e6, "M")) if count >= unit[0]), (1e3, "K"))
+    parameters = f"{count / scale:.1f}{letter}"
+    if not isinstance(source, Checkpoint):
+        return "", parameters, source.formats[0]
+    if not isinstance(source.files, GgufFiles):
+        return "safetensors", parameters, source.formats[0]
+    return "gguf", parameters, _file_type(source.files.metadata) or source.formats[0]
+
+
+def _encoder_storage(entry: CatalogEntry) -> tuple[str, str, str]:
+    first = weight_files(entry.path)[0]
+    if is_gguf(first):
+        return "gguf", "", _file_type(read_metadata(first, vocabulary=False))
+    return "safetensors" if first.suffix == ".safetensors" else "pytorch", "", ""
+
+
+def _file_type(metadata: Mapping[str, Any]) -> str:
+    """Name the mix of quantizations that a GGUF file states, such as ``Q4_K_M``."""
+    with suppress(KeyError, ValueError):
+        return LlamaFileType(metadata["general.file_type"]).name.partition("_")[2]
+    return ""
 
 
 @asynccontextmanager
@@ -125,7 +160,7 @@ def unshared_settings(settings: NodeSettings, family: str | None = None) -> Node
 
 
 def open_local_model(
-    entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
+    weights: Weights, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AbstractAsyncContextManager[ServedModel | Embedder]:
     """Load a model of any kind for the duration of the block. ``reserve`` is called before memory is taken.
 
@@ -134,18 +169,18 @@ def open_local_model(
         CheckpointError: It is damaged or not supported.
         ComputeError: Its compute thread has failed. The block is cancelled.
     """
-    if entry.kind == "generate":
-        return _open_generator(entry, settings, reserve, meters)
-    return _open_embedder(entry, settings, reserve)
+    if weights.kind == "generate":
+        return _open_generator(weights, settings, reserve, meters)
+    return _open_embedder(weights, settings, reserve)
 
 
 @asynccontextmanager
-async def _open_embedder(entry: CatalogEntry, settings: NodeSettings, reserve: Reserve) -> AsyncIterator[Embedder]:
-    await reserve(await trio.to_thread.run_sync(memory_needed, entry.path))
+async def _open_embedder(weights: Weights, settings: NodeSettings, reserve: Reserve) -> AsyncIterator[Embedder]:
+    await reserve(await trio.to_thread.run_sync(memory_needed, weights.path))
     threads = max(settings.threads, settings.threads_max)
-    embedder = await trio.to_thread.run_sync(Embedder.load, entry.path, threads, encoder_gpus(settings.device))
+    embedder = await trio.to_thread.run_sync(Embedder.load, weights.path, threads, encoder_gpus(settings.device))
     try:
-        await trio.to_thread.run_sync(mark_in_use, entry.path, embedder)
+        await trio.to_thread.run_sync(mark_in_use, weights.path, embedder)
         yield embedder
     finally:
         with trio.CancelScope(shield=True):
@@ -155,17 +190,17 @@ async def _open_embedder(entry: CatalogEntry, settings: NodeSettings, reserve: R
 
 @asynccontextmanager
 async def _open_generator(
-    entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
+    weights: Weights, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[ServedModel]:
     async with AsyncExitStack() as stack:
-        plan, (engine, conditions, scores, ahead) = await _open_engine(entry, settings, reserve, stack)
+        plan, (engine, conditions, scores, ahead) = await _open_engine(weights, settings, reserve, stack)
         nursery = await stack.enter_async_context(trio.open_nursery())
         serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched))
         serving.meters = meters
         await _settle_memory(plan, engine, serving.booking, reserve, has_budget=settings.local_memory_bytes is not None)
         await _load_experts(plan, engine, conditions, ahead)
         await warm_up(engine)
-        model = ServedModel(entry.name, engine, serving)
+        model = ServedModel(weights.name, engine, serving)
         model.fingerprint = fingerprint_of(plan.settings)
         checks = FileChecks(
             plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
@@ -188,10 +223,10 @@ async def _open_generator(
 
 
 async def _open_engine(
-    entry: CatalogEntry, node_settings: NodeSettings, reserve: Reserve, stack: AsyncExitStack
+    weights: Weights, node_settings: NodeSettings, reserve: Reserve, stack: AsyncExitStack
 ) -> tuple[EnginePlan, OpenEngine]:
     """Reserve memory, which needs only the model's headers, and then read its trunk. ``stack`` closes all of it."""
-    opening = partial(Checkpoint.open, entry.path, cache_dir=node_settings.cache_dir)
+    opening = partial(Checkpoint.open, weights.path, cache_dir=node_settings.cache_dir)
     checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
     stack.callback(close_weights, checkpoint)
     settings = unshared_settings(node_settings, checkpoint.family)
@@ -205,15 +240,13 @@ async def _open_engine(
         spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
         is_provisional = spare_bytes >= 0 and await trio.to_thread.run_sync(answers_first, checkpoint, needs, settings)
         source = await open_checkpoint(
-            entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
+            weights.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
         )
         if not is_provisional:  # From this note, `meshmoe rm` learns which packed copy to delete with the model.
-            await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
+            await trio.to_thread.run_sync(note_custody, weights.path, settings.state_dir, source.manifest.model_digest)
         load = partial(load_for_node, settings, source, is_shared=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     stack.callback(close_loaded, model)
-    # It is added afterwards, so that the names of one file share its digest and its packed copy.
-    await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     async with reserve.sizing:
         # Other models may have been loading meanwhile, and must not count on what this one's KV cache may take.
         spare_bytes = min(spare_bytes, reserve.spare_bytes(needs.trunk_bytes + model.early_expert_bytes + other_bytes))

@@ -17,7 +17,7 @@ from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network
 from meshmoe.node.local.cards import Cards
-from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.local.catalog import Catalog, CatalogEntry, Weights
 from meshmoe.node.local.copying import FILES_PATH, FileServer
 from meshmoe.node.local.directory import Host, Selection
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
@@ -48,6 +48,7 @@ class ModelRegistry(ModelSelector):
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
         is_closed: Whether it accepts no further requests, because the node is about to restart.
+        changing: Held while a request creates or deletes a model.
     """
 
     def __init__(
@@ -60,12 +61,14 @@ class ModelRegistry(ModelSelector):
         super().__init__(mesh, host, switcher, shared)
         self._accepted = 0
         self.is_closed = False
+        self.changing = trio.Lock()
         self.table.on_change = self.announce
         self.spreading: Spreading | None = None
         self.forwarding: Forwarding | None = None
         self.handler: Handler | None = None
         self._cards = Cards()
         self._files = FileServer()
+        self._used: dict[CatalogEntry, None] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
@@ -90,7 +93,9 @@ class ModelRegistry(ModelSelector):
         nursery.start_soon(_cancel_for_lost_peers, network, self.forwarding)
 
     def _note_scan(self) -> None:
-        self.table.keep_only(self._own().values())
+        own = self._own()
+        self.table.keep_only({entry.weights for entry in own.values() if self._on_shared(entry) is None})
+        self._used = dict.fromkeys(entry for entry in self.in_use() if entry.name in own)
         self._cards.forget_unused()
         self.announce()
         if self.spreading is not None:
@@ -155,7 +160,8 @@ class ModelRegistry(ModelSelector):
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         attempt = attempt or Attempt(self._node.settings.node)
         may_load = attempt.patience is not Patience.LOADED
-        request = Request(selection.entry, attempt.patience is Patience.WAIT)
+        self._note_use(selection.entry)
+        request = Request(selection.entry.weights, attempt.patience is Patience.WAIT)
         if attempt.expected is None:
             holding = self.table.use(request, keep_alive_s)
         else:
@@ -170,6 +176,14 @@ class ModelRegistry(ModelSelector):
         async with holding as model:
             yield model
 
+    def _note_use(self, entry: CatalogEntry) -> None:
+        self._used.pop(entry, None)
+        self._used[entry] = None
+
+    def in_use(self) -> list[CatalogEntry]:
+        """List the local models that have been asked for since their weights were loaded, the most recent last."""
+        return [entry for entry in self._used if entry.weights in self.table.machine.entries]
+
     def _key_of(self, selection: Selection) -> SharedModel | None:
         """Return which shared model a selection is, if it is one and the mesh's models are known."""
         if not selection.is_mesh_model or self._shared is None:
@@ -179,7 +193,7 @@ class ModelRegistry(ModelSelector):
     def delays(self, selection: Selection) -> bool:
         """Return whether `use` would make a request wait for a model of this node."""
         if selection.entry is not None:
-            return self.table.machine.delays(selection.entry)
+            return self.table.machine.delays(selection.entry.weights)
         if self._shared is None or (key := self._key_of(selection)) is None:
             return False
         self._shared.update()
@@ -195,8 +209,8 @@ class ModelRegistry(ModelSelector):
         """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""
         if self._shared is not None and (key := self._key_of(selection)) is not None:
             await self._shared.unload(key)
-        else:
-            await self.table.unload(selection.name)
+        elif selection.entry is not None:
+            await self.table.unload(selection.entry.weights)
 
     async def card_of(self, selection: Selection) -> ModelCard:
         """Describe a model of this node without loading it. Raises `MeshmoeError`."""
@@ -230,13 +244,14 @@ class ModelRegistry(ModelSelector):
                 await trio.sleep(_DRAIN_POLL_S)
             await self.table.drain()
 
-    def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
-        return open_local_model(entry, self._node.settings, reserve, meters)
+    def _open(self, weights: Weights, reserve: Reserve, meters: Meters) -> Any:
+        return open_local_model(weights, self._node.settings, reserve, meters)
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
         if head.path == PRELOAD_PATH:
             with suppress(MeshmoeError):
                 if self.spreading is not None and (entry := self._own().get(head.model)) is not None:
+                    self._note_use(entry)
                     await self.spreading.preload(entry)
             await write(Output(None, b"", more=False))
         elif head.path == FILES_PATH:
@@ -250,7 +265,7 @@ class ModelRegistry(ModelSelector):
         """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
         own = [(self._node.settings.node, model) for model in self._describe_own()]
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
-        return [_status_of(node, model) for node, model in own + theirs]
+        return [_status_of(node, model, self._short_name([model.name])) for node, model in own + theirs]
 
     async def bundled_status(self) -> list[LocalModelStatus]:
         """Describe the bundled model if a request may name it, for a list that would be empty without it."""
@@ -263,7 +278,7 @@ class ModelRegistry(ModelSelector):
         """Return what computes this node's loaded embedding models, and the vision encoders of its unshared models."""
         backends = {}
         for name, entry in sorted(self._own().items()):
-            if (model := self.table.loaded.get(entry)) is None:
+            if (model := self.table.loaded.get(entry.weights)) is None:
                 continue
             encoder = model.vision if entry.kind == "generate" else model
             if encoder is not None and encoder.backend:
@@ -272,15 +287,20 @@ class ModelRegistry(ModelSelector):
 
     def _describe_own(self) -> list[LocalModelInfo]:
         described = []
+        holders = {
+            entry.weights: entry.name
+            for entry in (*reversed(self._own().values()), *self.in_use())
+            if entry.name in self._own()
+        }
         for _, entry in sorted(self._own().items()):
             info = _info_of(entry)
-            if (model := self.table.loaded.get(entry)) is not None:
+            if (model := self.table.loaded.get(entry.weights)) is not None:
                 context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
                 info = msgspec.structs.replace(
                     info,
-                    memory_bytes=self.table.taken_by(entry),
+                    memory_bytes=self.table.taken_by(entry.weights) if holders[entry.weights] == entry.name else 0,
                     context_tokens=context_tokens,
-                    expires_s=self.table.expires_s(entry),
+                    expires_s=self.table.expires_s(entry.weights),
                     offer=None if self.spreading is None else self.spreading.offer(entry),
                 )
             described.append(info)
@@ -307,10 +327,11 @@ async def _cancel_for_lost_peers(network: Network, forwarding: Forwarding) -> No
 
 
 def _info_of(entry: CatalogEntry) -> LocalModelInfo:
-    return LocalModelInfo(entry.name, entry.kind, entry.size_bytes, entry.modified_s, entry.stamp)
+    facts = entry.name, entry.kind, entry.weights.size_bytes, entry.modified_s, entry.stamp
+    return LocalModelInfo(*facts, is_exact=entry.is_exact)
 
 
-def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:
+def _status_of(node: NodeId, model: LocalModelInfo, short_name: str = "") -> LocalModelStatus:
     fields = msgspec.structs.asdict(model)
-    del fields["offer"]
-    return LocalModelStatus(node=node, **fields)
+    del fields["offer"], fields["is_exact"]
+    return LocalModelStatus(node=node, short_name=short_name, **fields)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
-from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, is_taken, not_found
+from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.mesh.table.machine import ModelTable
@@ -80,20 +80,18 @@ class ModelSelector(ModelDirectory):
         if self._offers_bundled and is_among(name, [bundled_model_dir().name]):
             self._lists_bundled = True
             self._listing.catalog.added = self._added_paths()
-        is_known = is_default(name) or is_among(name, [*self.mesh_names(), *(one.name for one in self.table.loaded)])
-        if not is_known:
-            await self._listing.refresh(is_needed=self._is_unheard_of(name))
         if is_default(name):
             self._require_known_mesh(name)
             return self._select_shared(self.mesh.model_name)
-        own = self._own()
-        theirs = self._of_peers()
-        away = self._unavailable()
-        groups = [self.mesh_names(), own, {*theirs, *away}]
-        # A peer's model whose name fits better takes over no name that has selected another, unless it is exact.
-        if (before := self.references.full_name(name)) is not None and any(before in group for group in groups):
-            groups[2] = {one for one in groups[2] if one == before or is_taken(name, [one]) or is_among(name, [one])}
-        match = best_match(name, groups)
+        if not self._is_loaded(name):  # What is about to be loaded may have been updated, or not be known yet.
+            await self._listing.refresh(is_needed=self._is_unheard_of(name))
+        return self.resolve(name)
+
+    def resolve(self, name: str) -> Selection:
+        """Find a model by one of its names in the latest listing. It reads no file. Raises as `select`."""
+        index = self._index()
+        groups: list[Collection[str]] = [index.mesh, index.own_names, index.peers_names]
+        match = self._match(name, groups)
         if (turn := self._waiting_model(name, match)) is not None:
             match = best_match(turn.hub_name, groups) if match is None and turn.hub_name else match
             if match is None or match[0] == 0 or not self._fits_one_node(turn, match[1]):
@@ -102,19 +100,42 @@ class ModelSelector(ModelDirectory):
         if match is None or match[0] == 2:
             self._require_known_mesh(name)
         if match is None:
-            raise not_found(name, self.mesh.model_name, {*own, *theirs, *away})
+            raise self._not_found(name)
         group, found = match
         self.references.put_full_name(name[:NAME_CHARS_MAX], found)
-        if group == 2 and found not in theirs:
-            raise self._absence(found, away[found])
         if group == 0:
             return self._select_shared(found)
-        entry = own.get(found)
+        holders = self._of_peers(found).get(found, [])
+        if (entry := index.own.get(found)) is None and not holders:
+            raise self._absence(found, self._unavailable()[found])
         if entry is not None and (on_shared := self._on_shared(entry)) is not None:
             return on_shared
-        holders = theirs.get(found, [])
         kind = holders[0][1].kind if entry is None else entry.kind
-        return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
+        peers = [node for node, model in holders if model.kind == kind]
+        return Selection(found, kind, entry, peers, modelfile=None if entry is None else entry.modelfile)
+
+    def _match(self, name: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
+        """Match a name. A peer's model takes over a name that has selected another only if that is its exact name."""
+        before = self.references.full_name(name)
+        if before is None or not any(before in group for group in groups):
+            return best_match(name, groups)
+        theirs = self._index().peers_names
+        return best_match(name, [*groups[:2], [*theirs.exactly(name), *([before] if before in theirs else [])]])
+
+    def _not_found(self, name: str) -> RequestError:
+        lost = (one for one in self._listing.entries.values() if not one.has_files and is_among(name, [one.name]))
+        if (entry := next(lost, None)) is not None and entry.created is not None:
+            what = f"the weights that {entry.name} has taken from {entry.created.source} have changed or are gone"
+            advice = f"create it again, or delete it with `meshmoe rm {entry.name}`"
+            return RequestError(f"{what}: {advice}", param="model", code="model_not_found", http_status=404)
+        return not_found(name, self.mesh.model_name, {*self._own(), *self._index().peers_names})
+
+    def _is_loaded(self, name: str) -> bool:
+        """Return whether a name is exactly that of a model whose weights this node has open."""
+        index = self._index()
+        entries = [index.own[one] for one in index.own_names.exactly(name)]
+        is_open = any(one.weights in self.table.loaded or one.weights in index.shared_weights for one in entries)
+        return is_open or bool(index.mesh.exactly(name))
 
     def _select_shared(self, name: str) -> Selection:
         """Select the mesh's model by one of its names, with the Modelfile that this name has on disk now."""
@@ -123,7 +144,11 @@ class ModelSelector(ModelDirectory):
     def _is_unheard_of(self, name: str) -> bool:
         """Return whether only a new search of the disk could find a model of this name."""
         shared = [model.name for model in self._shared_models()]
-        return best_match(name, [[*self._listing.entries, *self._of_peers(), *shared]]) is None
+        index = self._index()
+        try:
+            return best_match(name, [shared, index.mesh, index.own_names, index.peers_names]) is None
+        except RequestError:  # it fits several
+            return False
 
     def _select_loaded(self) -> Selection:
         """Select the shared model that this node has. Raises `NotReadyError` while the mesh is changing to another."""
@@ -158,7 +183,7 @@ class ModelSelector(ModelDirectory):
         if self.is_unsettled:
             raise switching_error()
         views = self._serving_peers()
-        offers = [view.load.offer for node, _ in self._of_peers().get(name, ()) if (view := views[node]).load]
+        offers = [view.load.offer for node, _ in self._of_peers(name).get(name, ()) if (view := views[node]).load]
         if name in self._own() and self.memory is not None:
             offers.append(self.memory.offer())
         size_bytes = model.trunk_bytes + model.expert_bytes_total
@@ -229,7 +254,7 @@ class ModelSelector(ModelDirectory):
         """
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
-        return self._on_shared(entry) or Selection(name, entry.kind, entry)
+        return self._on_shared(entry) or Selection(name, entry.kind, entry, modelfile=entry.modelfile)
 
 
 def new_table(settings: NodeSettings | None) -> TableDriver:

@@ -27,7 +27,7 @@ from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.local.assignments import Assignments, Copy, Prompt
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.forwarding import Forwarding
 from meshmoe.node.local.identity import identity_of, revision_of
 from meshmoe.node.local.ranking import Attempt, Failure, Failures, Holder, Reference, rank
@@ -64,6 +64,9 @@ class _Registry(Protocol):
 
     def announce(self) -> None:
         """Publish this node's local models if they have changed."""
+
+    def in_use(self) -> list[CatalogEntry]:
+        """List the local models that have been asked for since their weights were loaded."""
 
 
 class _Host(Protocol):
@@ -132,7 +135,7 @@ class Spreading:
         self._nursery = nursery
         self._models: dict[CatalogEntry, _Model] = {}
         self._traffic = defaultdict[str, _Traffic](_Traffic)
-        self._lent = Counter[CatalogEntry]()
+        self._lent = Counter[Weights]()
         self._woken = trio.Event()
 
     def wake(self) -> None:
@@ -144,8 +147,9 @@ class Spreading:
         while True:
             await self._woken.wait()
             self._woken = trio.Event()
-            for entry, model in list(self._loaded().items()):
-                if entry.kind != "generate" or model.is_hashed:  # otherwise this would hash it a second time
+            for entry in self._registry.in_use():
+                model = self._loaded(entry)
+                if model is not None and (entry.kind != "generate" or model.is_hashed):  # or it is being hashed
                     await self.identity(entry)
             if any(one.identity for one in self._models.values()):
                 self._registry.announce()
@@ -161,13 +165,13 @@ class Spreading:
         """Describe this node's copy, which may take one reading of its weights. Returns None if they cannot be read."""
         state = self._model(entry)
         async with state.identifying:
-            model = self._loaded().get(entry)
+            model = self._loaded(entry)
             if state.revision is None or (model is not None and not state.was_loaded):
                 is_native = entry.kind == "generate" and (model is None or bool(model.worker.engine.model.native))
                 await self._identify(entry, state, is_native)
                 state.was_loaded = model is not None
         own = self.known_copy(entry)
-        if own is not None and entry in self._loaded():
+        if own is not None and self._loaded(entry) is not None:
             self._registry.references.put(entry.name, Reference(self._host.settings.node, own))
         return own
 
@@ -176,7 +180,7 @@ class Spreading:
         state = self._model(entry)
         if entry.kind != "generate":
             state.context_tokens = 0
-        elif (model := self._loaded().get(entry)) is not None:
+        elif (model := self._loaded(entry)) is not None:
             state.context_tokens = model.context_tokens
         return ExpectedModel(state.identity, state.context_tokens, state.revision) if state.revision else None
 
@@ -195,7 +199,7 @@ class Spreading:
     def offer(self, entry: CatalogEntry) -> ModelOffer | None:
         """Return the offer for a model. None unless it is loaded and identified, and a peer may have it too."""
         state = self._model(entry)
-        model = self._loaded().get(entry)
+        model = self._loaded(entry)
         worker = self._host.worker
         if model is None or not state.was_loaded or not state.identity or not self._alike(entry):
             return None
@@ -213,13 +217,13 @@ class Spreading:
             return None
         # While the mesh's model computes, the two share the cores.
         slowdown = worker.rates.slowdown.factor * (2 if worker.engine.is_computing() else 1)
-        size_bytes = entry.size_bytes * slowdown
+        size_bytes = entry.weights.size_bytes * slowdown
         row_bytes_per_s = rows_per_s * worker.placement.model.mean_expert_bytes
         state.offer = ModelOffer(
             identity=state.identity,
             step_ns=math.ceil(1e9 * size_bytes / read_bytes_per_s),
             token_ns=math.ceil(1e9 * size_bytes / row_bytes_per_s),
-            requests=max(0, self._users(entry) - self._lent[entry]),
+            requests=max(0, self._users(entry) - self._lent[entry.weights]),
         )
         return state.offer
 
@@ -240,7 +244,7 @@ class Spreading:
         holders = {holder.node: holder for holder in self._holders(name, kind, entry, prompt)}
         assignments = self._traffic[name].assignments
         for holder in holders.values():
-            is_loaded = entry in self._loaded() if holder.is_own else holder.offer is not None
+            is_loaded = self._loaded(entry) is not None if holder.is_own else holder.offer is not None
             if not is_loaded and not holder.running:
                 assignments.forget(holder.node)
 
@@ -320,10 +324,10 @@ class Spreading:
         return Holder(
             node,
             is_own=True,
-            size_bytes=entry.size_bytes,
+            size_bytes=entry.weights.size_bytes,
             context_tokens=0 if own is None else own.context_tokens,
             offer=None if offer is None else replace(offer, requests=self._users(entry)),
-            delay_s=0.0 if entry in self._loaded() else entry.size_bytes / _LOAD_BYTES_PER_S,
+            delay_s=0.0 if self._loaded(entry) is not None else entry.weights.size_bytes / _LOAD_BYTES_PER_S,
             running=self._traffic[entry.name].assignments.running(node),
         )
 
@@ -335,7 +339,7 @@ class Spreading:
         now_s = trio.current_time()
         for peer, info in self._serving(name).items():
             is_due = now_s >= asked_s.get(peer, -math.inf) + _PRELOAD_INTERVAL_S
-            if is_due and peer != home.node and info.size_bytes == home.size_bytes and not info.memory_bytes:
+            if is_due and peer != home.node and info.size_bytes == home.size_bytes and not info.context_tokens:
                 asked_s[peer] = now_s
                 self._nursery.start_soon(self._ask_to_load, peer, name)
 
@@ -350,7 +354,7 @@ class Spreading:
     async def preload(self, entry: CatalogEntry) -> None:
         """Load a model for a peer's burst, unless models in use hold the memory. Raises `MeshmoeError`."""
         if self._host.phase != "leaving":
-            async with self._registry.table.use(Request(entry, may_wait=False)):
+            async with self._registry.table.use(Request(entry.weights, may_wait=False)):
                 pass
 
     async def require_revision(self, entry: CatalogEntry, expected: ExpectedModel) -> None:
@@ -379,10 +383,10 @@ class Spreading:
             MeshmoeError: It does not fit or cannot be loaded.
         """
         table = self._registry.table
-        if table.machine.delays(entry) and not may_load:
+        if table.machine.delays(entry.weights) and not may_load:
             raise self._refusal(f"has unloaded {entry.name}", Failure.BUSY)
         await self.require_revision(entry, expected)
-        self._lent[entry] += 1
+        self._lent[entry.weights] += 1
         try:
             async with table.use(request, keep_alive_s) as model:
                 if (expected.identity or not expected.revision) and await self.identity(entry) != expected.identity:
@@ -394,7 +398,7 @@ class Spreading:
                     model.context_tokens = expected.context_tokens
                 yield model
         finally:
-            self._lent[entry] -= 1
+            self._lent[entry.weights] -= 1
 
     def _refusal(self, what: str, failure: Failure) -> CannotStandInError:
         return CannotStandInError(f"node {self._host.settings.node} {what}: try again", failure)
@@ -403,18 +407,16 @@ class Spreading:
 
     def _model(self, entry: CatalogEntry) -> _Model:
         if entry not in self._models:
-            loaded = self._loaded()
-            self._models = {
-                one: state for one, state in self._models.items() if one.name != entry.name or one in loaded
-            }
+            used = self._registry.in_use()
+            self._models = {one: state for one, state in self._models.items() if one.name != entry.name or one in used}
             self._models[entry] = _Model()
         return self._models[entry]
 
-    def _loaded(self) -> dict[CatalogEntry, Any]:
-        return self._registry.table.loaded
+    def _loaded(self, entry: CatalogEntry | None) -> Any:
+        return None if entry is None else self._registry.table.loaded.get(entry.weights)
 
     def _users(self, entry: CatalogEntry) -> int:
-        return self._registry.table.requests(entry)
+        return self._registry.table.requests(entry.weights)
 
     def _serving(self, name: str) -> dict[NodeId, LocalModelInfo]:
         """Return the serving peers that have a model of this name."""
@@ -429,7 +431,7 @@ class Spreading:
 
     def _alike(self, entry: CatalogEntry) -> bool:
         """Return whether a peer may have the same model, because its name and size are the same."""
-        return any(info.size_bytes == entry.size_bytes for info in self._serving(entry.name).values())
+        return any(info.size_bytes == entry.weights.size_bytes for info in self._serving(entry.name).values())
 
 
 def _timed(holder: Holder) -> Copy:

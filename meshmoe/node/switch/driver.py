@@ -43,16 +43,17 @@ from meshmoe.mesh.switching.machine import (
     Failed,
     Fetch,
     LedgerReceived,
+    MakeDefault,
     ModelChosen,
     ModelDropped,
     PeersChanged,
     Prepare,
     Propose,
-    Relist,
     Share,
     SwitchEffect,
     SwitchEvent,
     SwitchMachine,
+    Unshare,
     Wake,
 )
 from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, SharedRef, Switch, SwitchId
@@ -482,8 +483,7 @@ class SwitchDriver:
             switch = self.ledger.loading
             models = self.ledger.shared_models
             if models and models[0].ref.digest != ref.digest:  # It has only had its turn, and becomes the default.
-                first = sorted(models, key=lambda one: one.ref.digest != previous.digest)
-                self.feed(Relist(tuple(first), _wall_ms()))
+                self.feed(MakeDefault(SharedRef(ref, self.ledger.may_sleep), _wall_ms()))
         if switch is not None:
             await self._outcome(switch.id, ref)
         await self.save()
@@ -538,7 +538,8 @@ class SwitchDriver:
         current = self.ledger.model or self._require_model()
         listed = self.ledger.shared_models or (SharedRef(current),)
         dropped = next((one.ref for one in listed if one.ref.digest == digest), None)
-        self.feed(Relist(tuple(one for one in listed if one.ref is not dropped), _wall_ms(), dropped))
+        if dropped is not None:  # or another node has just done the same
+            self.feed(Unshare(dropped, _wall_ms()))
         await self.save()
         while self.machine.report.model_digest in (digest, None) and not self._paused:  # noqa: ASYNC110 - rare
             await trio.sleep(POLL_S)

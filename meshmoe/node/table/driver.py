@@ -245,11 +245,11 @@ class TableDriver:
         """The entries of the models that are not shared."""
         return [entry for entry in self.machine.entries.values() if not entry.is_shared]
 
-    async def unload(self, name: str) -> bool:
-        """Close a local model, and return whether it is gone. One that is loading or in use goes when it is idle."""
+    async def unload(self, model: ModelKey | str) -> bool:
+        """Close a local model, by its key or name, and return whether it is gone. A busy one goes when it is idle."""
 
         def named() -> list[Entry]:
-            return [entry for entry in self.local_entries if entry.key.name == name]
+            return [entry for entry in self.local_entries if model in (entry.key, entry.key.name)]
 
         for entry in named():
             self.feed(events.Stopped(entry.key))

@@ -1,18 +1,23 @@
 """The ledger's list of shared models follows switches, turns and stops."""
 
+from functools import reduce
+from itertools import permutations
+
 import msgspec
 
 from meshmoe.lab.sim.switching import EXPERTS, FIRST, SMALL
 from meshmoe.mesh.gossip.messages import pack_bitmap
 from meshmoe.mesh.switching import machine as protocol
-from meshmoe.mesh.switching.records import Ledger, Preparation
+from meshmoe.mesh.switching.records import NO_MODEL, Ledger, Preparation, SharedList, SharedRef
 
 NEWER = msgspec.structs.replace(SMALL, digest="c" * 40)
+THIRD = msgspec.structs.replace(SMALL, digest="d" * 40, name="third")
+FOURTH = msgspec.structs.replace(SMALL, digest="e" * 40, name="fourth")
 
 
 def switch(machine, model, *, is_turn=False, loads=True):
     """Take a lone node through a switch, and return the shared models."""
-    previous = machine.ledger.model or FIRST
+    previous = machine.ledger.model or (NO_MODEL if machine.ledger.decided else FIRST)
     for event in (protocol.ModelDropped(), protocol.ModelChosen(previous.digest)):
         machine.handle(event, 0.0)
     machine.handle(protocol.Propose(model, previous, 0, is_turn=is_turn), 0.0)
@@ -32,7 +37,7 @@ def test_only_a_user_changes_the_list_and_its_default():
     assert machine.ledger.model == FIRST
     assert switch(machine, NEWER) == [NEWER, FIRST], "a new revision replaces the model of its name"
     before = machine.ledger
-    machine.handle(protocol.Relist(before.shared_models[1:], 0, NEWER), 0.0)
+    machine.handle(protocol.Unshare(NEWER, 0), 0.0)
     assert machine.ledger.model is None
     assert [one.ref for one in before.merged(machine.ledger).shared_models] == [FIRST]
 
@@ -42,3 +47,44 @@ def test_a_stored_ledger_without_a_list_shares_both_models_of_its_switch():
     switch(machine, SMALL)
     stored = msgspec.msgpack.encode([msgspec.to_builtins(machine.ledger.decided)[:9], None])
     assert [one.ref for one in msgspec.msgpack.decode(stored, type=Ledger).shared_models] == [SMALL, FIRST]
+
+
+def apart(*names):
+    """Return nodes that share THIRD, SMALL and FIRST, and hear nothing from each other."""
+    machine = protocol.SwitchMachine(protocol.DEFAULT, "a", Ledger())
+    switch(machine, SMALL)
+    switch(machine, THIRD)
+    return [protocol.SwitchMachine(protocol.DEFAULT, name, machine.ledger) for name in names]
+
+
+def test_changes_during_a_partition_all_count_in_any_order():
+    a, b, c, d = apart("a", "b", "c", "d")
+    a.handle(protocol.Unshare(FIRST, 0), 0.0)
+    b.handle(protocol.Unshare(SMALL, 0), 0.0)
+    switch(c, FOURTH)
+    switch(d, fifth := msgspec.structs.replace(SMALL, digest="f" * 40, name="fifth"))
+    (merged,) = {reduce(Ledger.merged, order) for order in permutations([one.ledger for one in (a, b, c, d)])}
+    assert [one.ref for one in merged.shared_models] == [fifth, FOURTH, THIRD]
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(merged), type=Ledger) == merged
+
+
+def test_a_model_that_gets_its_turn_while_another_node_unshares_it_is_not_served():
+    a, b = apart("a", "b")
+    switch(a, SMALL, is_turn=True)
+    b.handle(protocol.Unshare(SMALL, 0), 0.0)
+    for one, other in ((a, b.ledger), (b, a.ledger)):
+        one.handle(protocol.LedgerReceived(other), 0.0)
+    assert (a.ledger, a.ledger.model) == (b.ledger, None)
+    assert [one.ref for one in a.ledger.shared_models] == [THIRD, FIRST]
+    assert switch(a, SMALL) == [SMALL, THIRD, FIRST]
+
+
+def test_a_stored_list_keeps_its_order_and_what_it_has_dropped():
+    (machine,) = apart("a")
+    decided = machine.ledger.decided
+    listed = SharedList((decided.number + 1, "a"), (SharedRef(FIRST), SharedRef(THIRD)))
+    stored = msgspec.msgpack.decode(msgspec.msgpack.encode([decided, None, listed]), type=Ledger)
+    machine = protocol.SwitchMachine(protocol.DEFAULT, "a", stored)
+    assert [one.ref for one in stored.shared_models] == [FIRST, THIRD]
+    machine.handle(protocol.Unshare(FIRST, 0), 0.0)
+    assert switch(machine, FOURTH) == [FOURTH, THIRD]

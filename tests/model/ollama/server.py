@@ -18,6 +18,7 @@ class Ollama:
     def __init__(self, client, directory):
         self._client = client
         self.directory = directory
+        self.url = str(client.base_url)
 
     def post(self, route, **body):
         answer = self._client.post(route, json={"stream": False, **body})

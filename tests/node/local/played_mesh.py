@@ -25,7 +25,7 @@ from meshmoe.chat.errors import context_exceeded
 from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, RequestError
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.node.local import registry, spreading
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.table import driver
@@ -202,10 +202,9 @@ def _worker(speed):
 
 def _catalog_of(settings):
     models = settings.machine.models
-    entries = {
-        name: CatalogEntry(name, Path(revision), "generate", MODEL_BYTES, 0, "0" * 16) for name, revision in models
-    }
-    return SimpleNamespace(scan=lambda: entries, pulled_as={})
+    files = [Weights(name, Path(revision), "generate", MODEL_BYTES, 0, name) for name, revision in models]
+    entries = {one.name: CatalogEntry(one.name, one.path, one, "0" * 16) for one in files}
+    return SimpleNamespace(scan=lambda: entries)
 
 
 def _revision_of(entry, settings):
@@ -230,6 +229,7 @@ async def _open_model(entry, settings, reserve, _meters):
         raise CheckpointError("its file is cut short")
     yield _Model(
         name=entry.name,
+        model_name=entry.name,
         revision=entry.path.name,
         context_tokens=machine.context_tokens,
         worker=_worker(machine.speed),

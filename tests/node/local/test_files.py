@@ -8,7 +8,7 @@ import pytest
 
 from meshmoe.library.places import find_model
 from meshmoe.node.local import identity
-from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.local.catalog import Catalog, CatalogEntry, Weights
 from tests.model.gguf.gguf_variants import FIXTURES
 from tests.node.local.serving_support import expected_tokens
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
@@ -39,7 +39,7 @@ def test_a_name_means_the_same_files_in_a_request_as_in_a_command(tiny, tmp_path
     cached(tiny(), tmp_path / "hub", "Org/Moods", architectures=["BertForSequenceClassification"])
     (cached(tiny(), tmp_path / "hub", "Org/Damaged") / "config.json").write_text("{", encoding="utf-8")
     found = Catalog(models, has_hub_cache=True).scan()
-    assert {name: entry.is_cached for name, entry in found.items()} == {"Org/Both": False, "Org/Cached": True}
+    assert {name: entry.place for name, entry in found.items()} == {"Org/Both": "fetched", "Org/Cached": "hub cache"}
     assert all(entry.path.samefile(find_model(name)) for name, entry in found.items())
     assert list(Catalog(models).scan()) == ["Org/Both"]
 
@@ -96,7 +96,7 @@ def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, mo
     path = shutil.copy(FIXTURES / "qwen3moe-Q4_K_M.gguf", tmp_path / "model.gguf")
     encoder = tmp_path / "mmproj.gguf"
     encoder.write_bytes(b"first")
-    entry = CatalogEntry("model", path, "generate", 0, 0, "0" * 16)
+    entry = CatalogEntry("model", path, Weights("model", path, "generate", 0, 0, ""), "0" * 16)
     settings = node_settings(tmp_path, "a", None, 1.0)
     uncached = identity.revision_of(entry, settings)
     reads = []

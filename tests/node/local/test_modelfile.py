@@ -174,7 +174,9 @@ async def test_show_reports_the_settings_that_a_request_gets(tiny, tmp_path):
     assert (shown["system"], shown["template"]) == ("Be brief.", TEMPLATE.decode())
     own = {"temperature 0.25", "repeat_penalty 1.5", "num_predict 7", 'stop "THE END"'}
     assert set(shown["parameters"].splitlines()) == own | {"top_k 40", "top_p 0.9", "repeat_last_n 64"}
-    assert {"FROM mine:latest", 'SYSTEM "Be brief."', "PARAMETER num_ctx 9"} < set(shown["modelfile"].splitlines())
+    assert {"FROM weights@mine:latest", 'SYSTEM "Be brief."', "PARAMETER num_ctx 9"} < set(
+        shown["modelfile"].splitlines()
+    )
 
 
 @pytest.mark.slow

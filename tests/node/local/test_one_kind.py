@@ -81,7 +81,7 @@ async def compare_placements(directory, modelfile, options):
         await until(second.models.status)
         for client in clients:
             assert [await chat(client, name) for name in ("tutor", "base")] == expected
-        assert loaded(first) == ["base:latest"]
+        assert not loaded(first), "both names use the shared weights"
 
 
 @settings(max_examples=2, deadline=None, derandomize=True)

@@ -18,12 +18,12 @@ from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError
 from meshmoe.core.resources import Memory
 from meshmoe.mesh.table.events import Request
 from meshmoe.mesh.table.machine import ModelTable
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import Weights
 from meshmoe.node.table import driver
 from meshmoe.node.table.driver import FREE_BYTES_MIN, TableDriver
 
-A, B, C = (CatalogEntry(name, Path(name), "generate", 100, 0, "") for name in "abc")
-HUGE = CatalogEntry("huge", Path(), "generate", 1000, 0, "")
+A, B, C = (Weights(name, Path(name), "generate", 100, 0, "") for name in "abc")
+HUGE = Weights("huge", Path(), "generate", 1000, 0, "")
 LOAD_S = 2.0
 
 
