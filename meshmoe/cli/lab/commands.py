@@ -93,22 +93,41 @@ def chaos(**options: Any) -> None:
 @click.option("--verbose", is_flag=True, help="Print the events, and a summary of every seed that passes.")
 @click.option("--engine", is_flag=True, help="Simulate the real engine with tiny models, instead of the protocols.")
 @click.option("--lifecycle", is_flag=True, help="Simulate serving meshes, whose machines join, crash and slow down.")
+@click.option(
+    "--nodes",
+    type=click.IntRange(3, 256),
+    help="Count the searches and the gossip that changes cost a mesh of this size, with 62 layers of 256 experts.",
+)
+@click.option("--plans-only", is_flag=True, help="With --nodes, leave out custody, which takes most of the time.")
 @click.option("--limit", metavar="TIME", help="With --engine, start no further seed after this much real time.")
-def sim(engine: bool = False, limit: str | None = None, lifecycle: bool = False, **options: Any) -> None:
+def sim(
+    engine: bool = False,
+    limit: str | None = None,
+    lifecycle: bool = False,
+    nodes: int | None = None,
+    plans_only: bool = False,
+    **options: Any,
+) -> None:
     """Simulate whole meshes with faults in virtual time, and check their invariants.
 
     Each seed generates a mesh and its faults. The simulation injects the faults, heals them, and requires that the mesh
     settles. With --engine, the nodes generate tokens: every response must equal a plain node's, every request must end,
     and all KV blocks must be free afterwards.
     """
-    if engine and lifecycle:
-        raise click.UsageError("--engine and --lifecycle are different simulations: choose one")
+    if engine + lifecycle + (nodes is not None) > 1:
+        raise click.UsageError("--engine, --lifecycle and --nodes are different simulations: choose one")
+    if plans_only and nodes is None:
+        raise click.UsageError("--plans-only works only with --nodes: give the size of the mesh")
     if engine:
         from meshmoe.lab.sim.engine.run import run_engine_sim
 
         run_engine_sim(**options, limit_s=math.inf if limit is None else parse_duration(limit))
     elif limit is not None:
         raise click.UsageError("--limit works only with --engine: limit the other simulation with --count")
+    elif nodes is not None:
+        from meshmoe.lab.sim.run import run_scale_sim
+
+        run_scale_sim(nodes, range(options["seed"], options["seed"] + options["count"]), has_custody=not plans_only)
     else:
         from meshmoe.lab.sim.run import run_sim
 

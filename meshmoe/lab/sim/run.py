@@ -11,6 +11,7 @@ from functools import partial
 import click
 
 from meshmoe.lab.sim import InvariantError, Outcome, run_seed
+from meshmoe.lab.sim.scale import change_costs
 
 
 def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = False) -> None:
@@ -48,6 +49,17 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = F
     if failed:
         click.echo(f"replay: meshmoe sim{' --lifecycle' * lifecycle} --seed {failed[0]} --verbose")
         sys.exit(1)
+
+
+def run_scale_sim(nodes: int, seeds: range, *, has_custody: bool) -> None:
+    """Run ``meshmoe sim --nodes``, and print each change's cost as soon as the mesh has settled."""
+    for seed in seeds:
+        try:
+            for cost in change_costs(nodes, seed=seed, has_custody=has_custody):
+                click.echo(f"seed {seed}, {cost}")
+        except InvariantError as error:
+            click.echo(f"seed {seed} FAILED: {error}")
+            sys.exit(1)
 
 
 def seed_results[T](run: Callable[..., T], seeds: range, jobs: int, *, verbose: bool) -> Generator[T | str, None, None]:

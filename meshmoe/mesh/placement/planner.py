@@ -22,13 +22,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
 import networkx as nx
 import numpy as np
 
-from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.expert_sets import ExpertSet, union
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
 from meshmoe.mesh.gossip.messages import Plan, PlanMove
@@ -197,12 +198,13 @@ class Planner:
         self._planned_s = -np.inf
         self._planned_cost_s: float | None = None
         """When this node last found no better plan, and the cost of the plan then. None while a pass is pending."""
+        self._priced_view: PlannerView | None = None
+        """The last view in which it has priced that plan. News from other neighborhoods changes no price."""
         self._replan_s = self._follow_s = np.inf
-        self._followed: tuple[object, Follow] | None = None
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
-        self._rows: dict[NodeId, tuple[Plan, Mask]] = {}
-        """The other nodes' published plans, each with its decoded mask."""
+        self._rows: dict[NodeId, tuple[Plan, ExpertSet]] = {}
+        """The other nodes' published plans, each with its experts."""
         self.searches = Searches()
         self.held: Mask = np.zeros(model.expert_bytes.shape, bool)
         self.version = 0
@@ -220,12 +222,9 @@ class Planner:
 
     def layers(self, node: NodeId) -> str:
         """Format the layers whose experts a node should hold."""
-        held = None
-        if node == self._node:
-            held = self.held
-        elif node in self._rows:
-            held = self._rows[node][1]
-        return "" if held is None else layers_held(held, self._model.exists)
+        if node != self._node and node not in self._rows:
+            return ""
+        return layers_held(self._held_by(node), self._model.exists)
 
     def snapshot(self, now: float) -> PlannerSnapshot:
         """Return what a restart must bring back. Restarts that follow each other closely count as one."""
@@ -277,7 +276,7 @@ class Planner:
 
     def _see(self, view: PlannerView, now: float) -> None:
         gone = set() if self._view is None else set(self._view.graph) - set(view.graph)
-        has_lost_plans = not gone.isdisjoint(self._rows)
+        has_lost_plans = not gone.isdisjoint(self._rows.keys() - view.plans.keys())
         self.searches.forget(gone)
         self._view = view
         self._mesh = None
@@ -292,10 +291,7 @@ class Planner:
                     self.report = PlanReport()  # It describes the placement before this plan.
                 if known is not None and plan.move is not None:
                     self.last_move = now, plan.move
-                try:
-                    self._rows[name] = plan, unpack_held(plan.held, self._model)
-                except ValueError:
-                    self._rows[name] = plan, np.zeros_like(self.held)
+                self._rows[name] = plan, _experts(self._decoded(plan))
         described = nx.get_node_attributes(view.graph, MACHINE_KEY)
         machines = {name: (one.memory_bytes, one.spans) for name, one in described.items()}
         plans = {name: plan for name, (plan, _) in self._rows.items() if name in machines}
@@ -346,8 +342,11 @@ class Planner:
             return True
         # A better plan can appear while the current one costs the same:
         # test_a_busy_mesh_plans_again_although_its_plan_costs_the_same.
-        if now >= self._planned_s + SETTINGS.review_s and _busy(view):
+        if now >= self._planned_s + SETTINGS.review_s and view.busy:
             return True
+        if self._priced_view is not None and view.has_same_costs(self._priced_view):
+            return False
+        self._priced_view = view
         mesh, current = self._placement(view)
         # A drift of the predicted time shows that speeds or the workload have changed:
         # test_a_drift_away_from_the_plan_causes_a_planning_pass.
@@ -361,7 +360,7 @@ class Planner:
     def _is_searched(self, view: PlannerView) -> bool:
         """Return whether a neighbor's search has made this node's own unnecessary."""
         # Only a node's own search sees its routing sample: test_a_node_searches_for_the_routing_that_only_it_knows.
-        if view.use.version != self.use_version and len(_busy(view)) <= 1:
+        if view.use.version != self.use_version and len(view.busy) <= 1:
             return False
         return self.searches.has_kept(self._state)
 
@@ -393,7 +392,7 @@ class Planner:
                 wait_s, self._began_s + (SETTINGS.starting_s_max if view.starting else SETTINGS.return_s) - now
             )
         # Nodes with requests come first, because they know most about them.
-        busy = _busy(view)
+        busy = view.busy
         names = sorted(view.graph, key=lambda name: (name not in busy, name))
         # Nodes that planned at the same time would each rely on the other's old plan:
         # test_nodes_that_both_page_everything_do_not_release_the_same_experts.
@@ -422,9 +421,18 @@ class Planner:
 
     def _current(self, view: PlannerView) -> Mask:
         """Return the neighborhood's placement under the current plans."""
-        nothing = np.zeros_like(self.held)
-        rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
-        return np.stack([rows.get(name, nothing) for name in view.graph])
+        return np.stack([self._held_by(name) for name in view.graph])
+
+    def _held_by(self, node: NodeId) -> Mask:
+        row = self._rows.get(node)
+        return self.held if node == self._node else self._decoded(row and row[0])
+
+    def _decoded(self, plan: Plan | None) -> Mask:
+        """Return the experts of a peer's plan. It has none if it is missing or cannot be read."""
+        if plan is not None:
+            with suppress(ValueError):
+                return unpack_held(plan.held, self._model)
+        return np.zeros_like(self.held)
 
     def _placement(self, view: PlannerView) -> tuple[MeshCosts, Mask]:
         """Return the costs of the latest view, and the `_current` placement."""
@@ -543,6 +551,7 @@ class Planner:
         self._replan_s = np.inf
         self._planned_s = now
         self._planned_cost_s = cost_s(mesh, current, current)
+        self._priced_view = view
         self.quiet = True
         self.use_version = view.use.version
         self.settled = self._present()
@@ -565,9 +574,9 @@ class Planner:
         self, held: Mask, proposer: NodeId | None, move: PlanMove | None, now: float, out: list[PlannerEffect]
     ) -> None:
         """Adopt and publish a new plan for this node."""
-        adds = held & ~self.held
-        drops = self.held & ~held
-        others = np.any([np.zeros_like(held), *(row for _, row in self._rows.values())], axis=0)
+        adds = _experts(held & ~self.held)
+        drops = _experts(self.held & ~held)
+        others = union(experts for _, experts in self._rows.values())
         self.held = held
         self.report = PlanReport()
         self.version = self.version + 1
@@ -576,9 +585,7 @@ class Planner:
         if move is not None:
             self.last_move = now, move
         gain_s = 0.0 if move is None else move.saved_s
-        gained = int((adds & ~others).sum())
-        given = int((drops & others).sum())
-        out.append(Changed(self.version, proposer, _experts(adds), _experts(drops), gained, given, gain_s))
+        out.append(Changed(self.version, proposer, adds, drops, len(adds - others), len(drops & others), gain_s))
 
     # -- messages ------------------------------------------------------------
 
@@ -650,16 +657,7 @@ class Planner:
     # -- weights ------------------------------------------------------------
 
     def _follow(self) -> Follow:
-        plans = self.version, {name: plan for name, (plan, _) in self._rows.items()}
-        if self._followed is None or self._followed[0] != plans:  # mostly, only measurements have changed
-            rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
-            self._followed = plans, Follow({name: _experts(held) for name, held in rows.items()})
-        return self._followed[1]
-
-
-def _busy(view: PlannerView) -> set[NodeId]:
-    """Return the nodes that have had requests lately."""
-    return {name for name, rates in view.demand.items() if rates.any()}
+        return Follow({name: experts for name, (_, experts) in self._rows.items()} | {self._node: _experts(self.held)})
 
 
 def _experts(mask: Mask) -> ExpertSet:

@@ -116,6 +116,16 @@ class PlannerView:
         mesh = mesh_of(model, self.graph, calls, prompt_rows=rows, response_tokens=response_tokens)
         return replace(mesh, callers=callers, demand=demand if demand.any() else None)
 
+    def has_same_costs(self, other: PlannerView) -> bool:
+        """Return whether two views are of the same machines and links, and neither has any requests."""
+        is_idle = all(view.use.calls is None and not view.busy for view in (self, other))
+        return is_idle and bool(nx.utils.graphs_equal(self.graph, other.graph))
+
+    @property
+    def busy(self) -> set[NodeId]:
+        """The nodes that have had requests lately."""
+        return {name for name, rates in self.demand.items() if rates.any()}
+
     def pessimistic(self) -> PlannerView:
         """Return the view for routes and groups, in which unmeasured nodes are slow, and so are used only if needed.
 

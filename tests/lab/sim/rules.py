@@ -74,7 +74,7 @@ RULES = {
     "one-search-serves-all": Rule(
         "mesh/placement/planner.py", "return self.searches.has_kept(self._state)", "return False", "a_search_or_two"
     ),
-    "own-routing-is-searched-for": Rule("mesh/placement/planner.py", "len(_busy(view)) <= 1", "False", "only_it_knows"),
+    "own-routing-is-searched-for": Rule("mesh/placement/planner.py", "len(view.busy) <= 1", "False", "only_it_knows"),
     "missing-expert-is-urgent": Rule("mesh/placement/planner.py", "elif urgent:", "elif False:", "within_seconds"),
     "wait-for-a-reboot": Rule("mesh/placement/planner.py", "elif gone:", "elif False:", "a_rebooting_peer"),
     "wait-for-calm": Rule(
