@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.messages import CallMessage, Message, NodeName
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 
@@ -81,3 +82,9 @@ def unpack_held(data: bytes, model: ModelBytes) -> Mask:
         raise ValueError("a plan for another model")
     held = np.unpackbits(np.frombuffer(bits, np.uint8), count=model.expert_bytes.size).astype(bool)
     return held.reshape(model.expert_bytes.shape) & model.exists
+
+
+def as_set(mask: Mask) -> ExpertSet:
+    """Return the experts of a ``[layers, experts]`` mask."""
+    rows = np.packbits(mask, axis=1, bitorder="little")
+    return ExpertSet(int.from_bytes(rows.tobytes(), "little"), 8 * rows.shape[1])

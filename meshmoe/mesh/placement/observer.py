@@ -8,13 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.messages import Grouping
 from meshmoe.mesh.gossip.store import NodeView, View
 from meshmoe.mesh.placement.cost.inputs import UNKNOWN, Link, Mask, MeshCosts, ModelBytes, OwnUse
+from meshmoe.mesh.placement.messages import as_set
 from meshmoe.mesh.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
 
 _PLAN_REFRESH_S = 10.0
@@ -76,10 +79,6 @@ class MeshObserver:
         self._routed_links: dict[NodeId, Link] = {}
         self._was_complete: bool | None = None
         """Both are from the last time that routes were due."""
-        self._layer_bits = [
-            int.from_bytes(np.packbits(row, bitorder="little").tobytes(), "little") for row in model.exists
-        ]
-        self._completeness: tuple[int | None, bool] = None, False
 
     @property
     def is_moving(self) -> bool:
@@ -95,16 +94,9 @@ class MeshObserver:
             return -1 - int(now_s / _MOVING_REFRESH_S)
         return self._view.holders_version
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether every expert is resident on some node."""
-        if self._completeness[0] != self._view.holders_version:
-            lacking = dict(enumerate(self._layer_bits))
-            for view in self._view.nodes.values():
-                for layer, bitmap in view.holdings.items():
-                    lacking[layer] = lacking.get(layer, 0) & ~int.from_bytes(bitmap, "little")
-            self._completeness = self._view.holders_version, not any(lacking.values())
-        return self._completeness[1]
+    @cached_property
+    def _experts(self) -> ExpertSet:
+        return as_set(self._model.exists)
 
     def trusted_peers(self) -> list[NodeId]:
         """Return the peers that routes may use, by name."""
@@ -189,16 +181,17 @@ class MeshObserver:
         Its routes follow moving weights only while it ``has_requests`` of its own.
         """
         peers = self.trusted_peers()
-        are_usable = self._routed_links.keys() <= set(peers) and self._was_complete == self.is_complete
+        is_complete = self._experts <= self._view.held()
+        are_usable = self._routed_links.keys() <= set(peers) and self._was_complete == is_complete
         # All nodes would route after every arrival: test_routes_follow_moving_weights_only_for_requests.
         if self.is_moving and not has_requests and are_usable:
             return False
-        self._was_complete = self.is_complete
+        self._was_complete = is_complete
         links = {name: self._link(name) or UNKNOWN for name in peers}
         if links.keys() != self._routed_links.keys() or _differ(links, self._routed_links):
             self._routed_links = links
         published = [(view.info, view.load and view.load.longest_route) for view in self._view.nodes.values()]
-        inputs = self.holders_version(), self.is_complete, self._routed_links, self.groups(), published
+        inputs = self.holders_version(), is_complete, self._routed_links, self.groups(), published
         return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S if computes else math.inf)
 
     def take_group_news(self, own_part: object, *, decodes: bool) -> bool:

@@ -46,6 +46,7 @@ from meshmoe.mesh.placement.messages import (
     PlanRow,
     SearchBegan,
     SearchEnded,
+    as_set,
     pack_held,
     unpack_held,
 )
@@ -291,7 +292,7 @@ class Planner:
                     self.report = PlanReport()  # It describes the placement before this plan.
                 if known is not None and plan.move is not None:
                     self.last_move = now, plan.move
-                self._rows[name] = plan, _experts(self._decoded(plan))
+                self._rows[name] = plan, as_set(self._decoded(plan))
         described = nx.get_node_attributes(view.graph, MACHINE_KEY)
         machines = {name: (one.memory_bytes, one.spans) for name, one in described.items()}
         plans = {name: plan for name, (plan, _) in self._rows.items() if name in machines}
@@ -574,8 +575,8 @@ class Planner:
         self, held: Mask, proposer: NodeId | None, move: PlanMove | None, now: float, out: list[PlannerEffect]
     ) -> None:
         """Adopt and publish a new plan for this node."""
-        adds = _experts(held & ~self.held)
-        drops = _experts(self.held & ~held)
+        adds = as_set(held & ~self.held)
+        drops = as_set(self.held & ~held)
         others = union(experts for _, experts in self._rows.values())
         self.held = held
         self.report = PlanReport()
@@ -657,9 +658,4 @@ class Planner:
     # -- weights ------------------------------------------------------------
 
     def _follow(self) -> Follow:
-        return Follow({name: experts for name, (_, experts) in self._rows.items()} | {self._node: _experts(self.held)})
-
-
-def _experts(mask: Mask) -> ExpertSet:
-    rows = np.packbits(mask, axis=1, bitorder="little")
-    return ExpertSet(int.from_bytes(rows.tobytes(), "little"), 8 * rows.shape[1])
+        return Follow({name: experts for name, (_, experts) in self._rows.items()} | {self._node: as_set(self.held)})

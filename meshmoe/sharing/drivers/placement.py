@@ -19,6 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.units import format_duration
 from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.gossip.messages import Demand
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import Contributions
@@ -105,6 +106,7 @@ class PlacementDriver:
         """
         self._messenger = network.messenger
         self._gossip = network.gossip
+        self._activity = network.activity
         self._restarts = network.restarts
         self.peers = network.peers
         self._emulated = settings.links
@@ -266,13 +268,15 @@ class PlacementDriver:
 
     async def _observe(self) -> None:
         """Collect demand from the engine and publish it to the mesh."""
+        news: tuple[Demand, ...] = ()
         while True:
-            await next_beat(_OBSERVE_S)
+            await (next_beat if news else self._activity.next_beat)(_OBSERVE_S)
             for routed in self._take_routed():
                 self._computed_s = routed.at_s
                 self.keeper.add(routed.sets, routed.at_s, decode=routed.decode)
                 await trio.lowlevel.checkpoint()
-            self._gossip.publish(*self.keeper.news(time.monotonic()))
+            news = self.keeper.news(time.monotonic())
+            self._gossip.publish(*news)
             self._woken.set()  # A move ends, and estimates drift, without any news.
 
     async def _follow_view(self) -> None:

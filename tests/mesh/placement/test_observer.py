@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.mesh.placement.observer import MeshObserver
 from tests.mesh.placement.views import MODEL, A, B, view
 
@@ -14,13 +15,12 @@ class Node:
     def __init__(self):
         self.now_s = 0.0
         self.rtt_s = 1e-3
-        self.gossip = SimpleNamespace(nodes={A: view(A), B: view(B)}, holders_version=0)
+        self.gossip = SimpleNamespace(nodes={A: view(A), B: view(B)}, holders_version=0, held=ExpertSet)
         self.observer = MeshObserver(A, MODEL, self.gossip, lambda _: (self.rtt_s, 1e8), lambda: self.now_s)
 
     def receive(self, experts):
         """Let the peer hold so many experts of each layer."""
-        holdings = dict.fromkeys(range(3), bytes([(1 << experts) - 1]))
-        self.gossip.nodes[B] = replace(self.gossip.nodes[B], holdings=holdings)
+        self.gossip.held = lambda: ExpertSet.of_layers(dict.fromkeys(range(3), (1 << experts) - 1))
         self.gossip.holders_version += 1
 
     def passes(self, *, busy=False, after_s=1.0):
