@@ -18,16 +18,9 @@ from meshmoe.core.virtual_clock import Clock
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Floats, Machine, Mask, ModelBytes, OwnUse
+from meshmoe.mesh.placement.events import Changed, MessageReceived, PlannerEffect, PlannerEvent, PublishPlan, Wake
 from meshmoe.mesh.placement.neighborhood import SITE_RTT_S, neighborhood
-from meshmoe.mesh.placement.planner import (
-    Changed,
-    MessageReceived,
-    Planner,
-    PlannerEffect,
-    PlannerEvent,
-    PublishPlan,
-    Wake,
-)
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.view import PlannerView
 
 _DELAY_S = 0.05

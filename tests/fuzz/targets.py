@@ -44,8 +44,9 @@ from meshmoe.mesh.membership.config import PRESETS
 from meshmoe.mesh.membership.events import Received, Send
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
+from meshmoe.mesh.placement.events import MessageReceived, Wake
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.mesh.placement.planner import MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
 from meshmoe.model.store.manifest import decode_manifest
 from meshmoe.planning.topology import parse_topology

@@ -17,8 +17,9 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.placement.cost.inputs import Mask
+from meshmoe.mesh.placement.events import PlannerEffect
 from meshmoe.mesh.placement.messages import Answer, PlanProposal
-from meshmoe.mesh.placement.planner import Planner, PlannerEffect
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.view import PlannerView
 from meshmoe.sharing.drivers import placement as placement_driver
 

@@ -32,7 +32,8 @@ from meshmoe.mesh.membership.events import (
 )
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
-from meshmoe.mesh.placement.planner import Follow, Planner, PlannerEvent, PublishPlan, Wake
+from meshmoe.mesh.placement.events import Follow, PlannerEvent, PublishPlan, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 
 _TRUNK_BYTES = 4_000_000

@@ -30,8 +30,8 @@ from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
 from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
+from meshmoe.mesh.placement.events import Follow
 from meshmoe.mesh.placement.observer import MeshObserver
-from meshmoe.mesh.placement.planner import Follow
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.sharing.weights.unit_server import Readers

@@ -29,8 +29,8 @@ from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.membership.events import Farewell, Learned, LocalHealth, Received
 from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.mesh.placement.cost.inputs import Link, OwnUse
+from meshmoe.mesh.placement.events import MessageReceived
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
-from meshmoe.mesh.placement.planner import MessageReceived
 from meshmoe.mesh.placement.view import planner_view_of
 from meshmoe.network.transfers.credit import PIECE_TIMEOUT_S
 

@@ -37,6 +37,15 @@ from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.token_time import layers_held
 from meshmoe.mesh.placement.disturbances import Disturbances
+from meshmoe.mesh.placement.events import (
+    Changed,
+    Follow,
+    MessageReceived,
+    PeerRestarting,
+    PlannerEffect,
+    PlannerEvent,
+    PublishPlan,
+)
 from meshmoe.mesh.placement.judging import awaits_speeds, may_resume, move_of, sees_gain
 from meshmoe.mesh.placement.messages import (
     Answer,
@@ -62,63 +71,6 @@ _FOLLOW_S = 0.5
 
 _AGAIN_S = 0.5
 """A proposal is repeated after this long to a node that has not yet received the gossip that it is based on."""
-
-
-@dataclass(frozen=True)
-class MessageReceived:
-    """An event: a peer's message has arrived."""
-
-    peer: NodeId
-    message: Message
-
-
-@dataclass(frozen=True)
-class Wake:
-    """An event: the deadline from `Planner.next_deadline` has passed."""
-
-
-@dataclass(frozen=True)
-class PeerRestarting:
-    """An event: a peer is restarting. Pass it about once a second, in place of views, until that peer is back."""
-
-
-@dataclass(frozen=True)
-class PublishPlan:
-    """An effect: publish this node's plan by gossip."""
-
-    plan: Plan
-
-
-@dataclass(frozen=True)
-class Changed:
-    """An effect: report that this node's plan has changed.
-
-    Attributes:
-        version: The new version of its plan.
-        proposer: The node that proposed the change, or None for this node.
-        adds, drops: The experts added to and removed from its plan.
-        gained, given: How many added experts had no other planned holder, and how many removed ones still have one.
-        gain_s: The predicted saving per token, averaged over the neighborhood.
-    """
-
-    version: int
-    proposer: NodeId | None
-    adds: ExpertSet
-    drops: ExpertSet
-    gained: int
-    given: int
-    gain_s: float
-
-
-@dataclass(frozen=True)
-class Follow:
-    """An effect: move weights to where the plans say. ``held`` has the experts that each node should hold."""
-
-    held: Mapping[NodeId, ExpertSet]
-
-
-type PlannerEvent = PlannerView | MessageReceived | Wake | PeerRestarting
-type PlannerEffect = Send | PublishPlan | Changed | Follow
 
 
 @dataclass

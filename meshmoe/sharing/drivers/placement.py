@@ -24,18 +24,18 @@ from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import Contributions
 from meshmoe.mesh.placement.demand import DemandKeeper, Routed
-from meshmoe.mesh.placement.messages import PLAN_MESSAGES, unpack_held
-from meshmoe.mesh.placement.observer import MeshObserver
-from meshmoe.mesh.placement.planner import (
+from meshmoe.mesh.placement.events import (
     Changed,
     Follow,
     MessageReceived,
     PeerRestarting,
-    Planner,
     PlannerEvent,
     PublishPlan,
     Wake,
 )
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES, unpack_held
+from meshmoe.mesh.placement.observer import MeshObserver
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.view import PlannerView, relative_use

@@ -8,8 +8,8 @@ import numpy as np
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.events import Changed, Wake
 from meshmoe.mesh.placement.messages import PlanProposal
-from meshmoe.mesh.placement.planner import Changed, Wake
 from meshmoe.planning.agreed import PlannedMesh
 
 MODELS = {  # layers, experts, top-k, bytes an expert, bytes of trunk a layer, bytes of a hidden state

@@ -9,9 +9,10 @@ import pytest
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
 from meshmoe.mesh.placement.disturbances import Disturbances
+from meshmoe.mesh.placement.events import Changed, Wake
 from meshmoe.mesh.placement.group_machine import next_wait_s
 from meshmoe.mesh.placement.messages import pack_held
-from meshmoe.mesh.placement.planner import Changed, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
 from tests.mesh.placement.unequal_meshes import FRONT, MODEL, holding, machine

@@ -9,8 +9,9 @@ from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
 from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.events import Wake
 from meshmoe.mesh.placement.messages import pack_held
-from meshmoe.mesh.placement.planner import Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.search.plan import first_plan, shrunk
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView

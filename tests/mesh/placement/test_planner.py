@@ -8,8 +8,9 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.events import Changed, MessageReceived, Wake
 from meshmoe.mesh.placement.messages import PlanAnswer, PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.mesh.placement.planner import Changed, MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.planning.agreed import PlannedMesh
 from tests.mesh.placement.meshes import MESHES, agreed_on, graph_of, model_of

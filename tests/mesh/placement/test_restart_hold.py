@@ -8,8 +8,9 @@ import pytest
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement import planner as planning
 from meshmoe.mesh.placement.cost.inputs import OwnUse
+from meshmoe.mesh.placement.events import PeerRestarting, Wake
 from meshmoe.mesh.placement.messages import pack_held
-from meshmoe.mesh.placement.planner import PeerRestarting, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.view import PlannerView
 from tests.mesh.placement.meshes import graph_of, handled, model_of
 

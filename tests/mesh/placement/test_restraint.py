@@ -11,8 +11,9 @@ from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.events import Changed, MessageReceived, Wake
 from meshmoe.mesh.placement.messages import PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.mesh.placement.planner import Changed, MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.router import Router
 from meshmoe.mesh.placement.search.plan import assign_experts, best_plan, shrunk
 from meshmoe.mesh.placement.view import MovingSignal, PlannerView

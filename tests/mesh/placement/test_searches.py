@@ -9,8 +9,9 @@ from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement import planner as planning
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
+from meshmoe.mesh.placement.events import Changed, MessageReceived, Wake
 from meshmoe.mesh.placement.messages import PlanAnswer, SearchBegan, SearchEnded, pack_held
-from meshmoe.mesh.placement.planner import Changed, MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
 from meshmoe.planning.agreed import PlannedMesh

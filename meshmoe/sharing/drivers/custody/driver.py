@@ -40,7 +40,7 @@ from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.membership.events import Received, Send
-from meshmoe.mesh.placement.planner import Follow
+from meshmoe.mesh.placement.events import Follow
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.forms import Conditions
