@@ -6,7 +6,7 @@ import trio
 
 from meshmoe.transport.base import next_beat
 
-IDLE_AFTER_S = 10.0
+IDLE_AFTER_S = 5.0
 """A node is idle once nothing has happened for this long."""
 
 IDLE_BEAT_S = 5.0

@@ -314,11 +314,16 @@ class Node(MeshModel):
             await network.activity.next_beat(_ANNOUNCE_INTERVAL_S)
 
     async def _watch_for_work(self, network: Network) -> None:
-        """Keep the node from being idle while it starts, or while threads other than trio's compute or load."""
+        """Keep the node from being idle while it starts, or while threads other than trio's compute or load.
+
+        It takes two looks in a row, because peers time a few calls even in an idle mesh.
+        """
+        was_busy = True
         while True:
             is_busy = not self.is_resting if self.worker is None else self.worker.is_busy
-            if is_busy or self.switcher.is_switching:
+            if (is_busy and was_busy) or self.switcher.is_switching:
                 network.activity.note()
+            was_busy = is_busy
             await next_beat(_ANNOUNCE_INTERVAL_S)
 
     def _hears(self, peer: NodeId) -> bool:

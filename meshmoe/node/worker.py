@@ -70,9 +70,6 @@ _DECODING_S = 0.5
 _RESUMED_BYTES_MIN = 256 << 20
 """Small experts of less than this in all are fetched again in moments, so their plan is not stored."""
 
-_BUSY_S = 2.0
-"""Longer than the interval at which the node asks, so that it misses no short call."""
-
 _SHARING_BYTES = 32 << 20
 """What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
 
@@ -216,8 +213,8 @@ class Worker:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it has computed within the last seconds, or is loading weights."""
-        return self.engine.is_computing(within_s=_BUSY_S) or self.engine.serves_sequences or self.custody.intake.is_busy
+        """Whether it is computing or loading weights."""
+        return self.engine.is_computing() or self.engine.serves_sequences or self.custody.intake.is_busy
 
     def problem(self) -> MeshmoeError | None:
         """See `Readiness.problem` and `MemoryDriver.context_problem`."""

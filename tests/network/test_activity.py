@@ -32,7 +32,7 @@ def test_beats_are_rare_while_nothing_happens_and_resume_at_once():
             activity.note()
             await trio.sleep(2)
             nursery.cancel_scope.cancel()
-        assert beats_s == [*range(1, 11), 15, 20, 21.5, 22, 23]
+        assert beats_s == [1, 2, 3, 4, 5, 10, 15, 16.5, 17, 18]
 
     run(main)
 

@@ -148,11 +148,20 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     cpu_kind: ShortText = ""
     """Its CPU's model and its number of compute threads, to recognize identical machines by; empty if unknown."""
 
+    def with_speeds_of(self, other: NodeInfo) -> NodeInfo:
+        """Return it with another entry's measurements."""
+        return msgspec.structs.replace(self, **{name: getattr(other, name) for name in _MEASURED})
+
     def without_weights(self) -> NodeInfo:
         """Return the entry as it is for a node that offers neither weights nor compute."""
         state = "starting" if self.state == "serving" else self.state
         return NodeInfo(state, self.endpoints, self.software, self.model_digest, hardware=self.hardware, api=self.api)
 
+
+_MEASURED = (
+    *("expert_call_us", "expert_rows_per_s", "memory_rows_per_s", "miss_percent", "gpu_miss_percent"),
+    *("read_bytes_per_s", "memory_bytes_per_s", "disk_bytes_per_s", "bus_bytes_per_s", "slowdown_percent"),
+)
 
 DISK_PROBLEM_CHARS_MAX = 400
 

@@ -646,7 +646,7 @@ class View:
                 changed = msgspec.structs.replace(shown, **_UNTOLD.get(name, {}))
         self._nodes[node] = changed
         self.version += 1
-        self.routine_changes += isinstance(value, Load | Links | Demand | Usage | Agreement)
+        self.routine_changes += _is_routine(shown, value)
 
     def _index_holdings(self, node: NodeId, layer: int, resident: bytes) -> None:
         holders = [holder for holder in self._holders.get(layer, ()) if holder[0] != node]
@@ -675,6 +675,13 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "waiting": {"waiting": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
+
+
+def _is_routine(before: NodeView, value: Value | None) -> bool:
+    """Return whether an entry brings only new measurements."""
+    if isinstance(value, NodeInfo):
+        return before.info is not None and value.with_speeds_of(before.info) == before.info
+    return isinstance(value, Load | Links | Demand | Usage | Agreement)
 
 
 def flipped_bits(before: bytes, after: bytes) -> Iterator[int]:
