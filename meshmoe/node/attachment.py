@@ -15,7 +15,7 @@ from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, NotRea
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
@@ -39,6 +39,9 @@ logger = logging.getLogger(__name__)
 
 _DISK_CHECK_S = 2.0
 """How often a sleeping model's files are checked."""
+
+_DISK_CHECK_EXPERTS_PER_S = 1000
+"""A large model is checked less often, because each expert takes a few microseconds."""
 
 
 class Host(Protocol):
@@ -105,7 +108,8 @@ class Attachment:
             problem = await trio.to_thread.run_sync(self._disk.problem, abandon_on_cancel=True)
             if shared.is_closed and self.dormant is not None:
                 self._publish_disk(self.dormant, problem)
-            await trio.sleep(_DISK_CHECK_S)
+            expert_count = 0 if self.dormant is None else len(self.dormant.on_disk)
+            await trio.sleep(max(_DISK_CHECK_S, expert_count / _DISK_CHECK_EXPERTS_PER_S))
 
     def _publish_disk(self, dormant: DormantModel, problem: str) -> None:
         """Publish what is left of a sleeping model. ``problem`` says why it cannot be opened, if it cannot."""
@@ -121,7 +125,7 @@ class Attachment:
         self._set_whole(not problem and len(on_disk) == dormant.availability.expert_count)
         if (stored := self._network.gossip.view.nodes[node.settings.node].stored) is not None:
             with suppress(ValueError):  # See `stored_entry`.
-                self._network.gossip.publish(msgspec.structs.replace(stored, experts=layer_bitmaps(on_disk)))
+                self._network.gossip.publish(msgspec.structs.replace(stored, experts=on_disk.bitmaps()))
         node.announce()
         node.shared.update()
 

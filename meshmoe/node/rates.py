@@ -121,7 +121,7 @@ class MeasuredRates:
         if gpu is None or served_share is None or not engine.is_decoding():
             return
         # The layers that the routes give to this node have the largest share.
-        on_gpu = max(engine.backend.routes.gpu_shares or [gpu.experts / max(1, len(engine.pool.experts()))])
+        on_gpu = max(engine.backend.routes.gpu_shares or [gpu.experts / max(1, len(engine.pool.resident))])
         expected = usual_miss_shares(self._placement.model, np.array(on_gpu))
         self.gpu_misses.add(served_share, float(expected), trio.current_time())
 

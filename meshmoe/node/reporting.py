@@ -126,7 +126,7 @@ def _peers(
         capacity_bytes=worker.custody.budget.memory_bytes if worker is not None else 0,
         held_bytes=worker.pool.used_bytes if worker is not None else 0,
         model_bytes=worker.fixed_bytes + worker.kv_ram_bytes if worker is not None else 0,
-        experts_held=len(worker.pool.weights()) if worker is not None else 0,
+        experts_held=len(worker.pool.resident) if worker is not None else 0,
     )
     me = replace(_with_gossip(me, own), software=status.software)
     members = network.membership.machine.members
@@ -278,7 +278,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             experts=len(machine.custody),
             intakes=machine.intakes,
             migrations=sum(len(move.experts) for move in machine.moves),
-            lost=[str(expert) for expert in lost[:_LOST_SHOWN_MAX]],
+            lost=[str(expert) for expert in lost.first(_LOST_SHOWN_MAX)],
             lost_total=len(lost),
             absent_total=absent_total,
             given=custody.history.given,

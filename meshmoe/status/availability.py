@@ -6,13 +6,13 @@ come from gossip and the roster alone, without I/O, so the simulator asks the sa
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import reduce
+from collections.abc import Collection, Mapping, Sequence, Set
 from math import gcd
-from operator import is_, or_
+from operator import is_
 from typing import Literal, NamedTuple
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes, union
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
 from meshmoe.mesh.gossip.roster import (
@@ -28,7 +28,7 @@ from meshmoe.mesh.gossip.roster import (
     stored_bitmaps,
 )
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord
 
 _NAMED_MAX = 8
 """A message describes at most this many absent members."""
@@ -47,7 +47,7 @@ class OwnState(NamedTuple):
         is_dormant: Whether its model sleeps or is waking, so that a request waits for all that the mesh can load.
     """
 
-    on_disk: frozenset[ExpertId] = frozenset()
+    on_disk: Set[ExpertId] = NO_EXPERTS
     unfound: Collection[ExpertId] = ()
     missing_bytes: int = 0
     has_served: bool = False
@@ -70,12 +70,12 @@ class _NodeSets(NamedTuple):
     """The experts in a node's memory, those in its memory or on its disk, and the entries that say so."""
 
     entries: tuple[object, ...]
-    held: int
-    anywhere: int
+    held: ExpertSet
+    anywhere: ExpertSet
 
 
 class Availability:
-    """Finds out where one model's experts are. Internally, a set of experts is an integer with a bit for each."""
+    """Finds out where one model's experts are."""
 
     def __init__(
         self, me: NodeId, digest: str, expert_bytes: Mapping[ExpertId, int], part: str, roster: Roster
@@ -85,18 +85,16 @@ class Availability:
         self._digest = digest
         self._part = part
         self._roster = roster
-        self._total_bytes = sum(expert_bytes.values())
-        self._layer_bytes = {expert.layer: size for expert, size in expert_bytes.items()}
-        self._stride_bytes = max(expert.index for expert in expert_bytes) // 8 + 1
+        self._sizes = ExpertSizes(expert_bytes)
+        self._all = self._sizes.experts
+        self._total_bytes = self._sizes.total_bytes
+        self._step_bytes = gcd(*set(expert_bytes.values()))
         self._sets: dict[NodeId, _NodeSets] = {}
-        self._all = -1
-        self._all = self._bits(layer_bitmaps(expert_bytes))
-        self._own_disk: tuple[frozenset[ExpertId], int] = frozenset(), 0
 
     @property
     def expert_count(self) -> int:
         """The number of the model's experts."""
-        return self._all.bit_count()
+        return len(self._all)
 
     # -- now ---------------------------------------------------------------------------------------------------------
 
@@ -132,15 +130,15 @@ class Availability:
             missing_bytes = self.missing_bytes(views)
             return CapacityError(self._shortage(missing_bytes, absent, views, now_s)) if missing_bytes else None
         if own.missing_bytes:
-            return CapacityError(self._shortage(own.missing_bytes, absent, views, now_s, lacking))
-        blocked = (lacking & self._bits(layer_bitmaps(own.blocked))).bit_count()
+            return CapacityError(self._shortage(own.missing_bytes, absent, views, now_s, len(lacking)))
+        blocked = len(lacking & ExpertSet.of(own.blocked))
         if own.has_served and (own.can_page or not blocked) and self._can_restore(lacking, views, own.on_disk):
             return None
         if blocked:  # This names no file, because /health shows it to clients without an API key.
             return NotReadyError(
                 f"{blocked} {self._part}s are missing, because of a problem with the files or the disk of {self._me}"
             )
-        counts = f"{lacking.bit_count()} of {self._all.bit_count()}"
+        counts = f"{len(lacking)} of {len(self._all)}"
         return NotReadyError(f"{counts} {self._part}s are still being loaded: try again in a moment")
 
     def missing_bytes(self, views: Views) -> int:
@@ -150,56 +148,55 @@ class Availability:
             return 0
         return self._short_bytes(staying)
 
-    def _count_lost(self, nowhere: int, views: Views, own: OwnState) -> int:
+    def _count_lost(self, nowhere: ExpertSet, views: Views, own: OwnState) -> int:
         """Count the experts that no known member has. Custody, which looks for them, does not run during a sleep."""
         if not own.is_dormant:
             return len(self.lost(views, own))
-        return nowhere.bit_count() if all(map(_is_available, views.values())) else 0
+        return len(nowhere) if all(map(_is_available, views.values())) else 0
 
-    def lost(self, views: Views, own: OwnState) -> list[ExpertId]:
+    def lost(self, views: Views, own: OwnState) -> ExpertSet:
         """Return the experts that no known member has, whether it is running or not."""
         if not own.unfound or any(map(_may_have_more, views.values())):
-            return []
-        bits = self._nowhere(views, own.on_disk) & ~_union(map(self._had, self._roster.absent(views)))
-        stride = 8 * self._stride_bytes
-        return sorted(expert for expert in own.unfound if bits >> (stride * expert.layer + expert.index) & 1)
+            return NO_EXPERTS
+        unknown = self._nowhere(views, own.on_disk) - union(map(self._had, self._roster.absent(views)))
+        return unknown & ExpertSet.of(own.unfound)
 
-    def needs(self, views: Views, on_disk: frozenset[ExpertId]) -> tuple[int, dict[str, int]]:
+    def needs(self, views: Views, on_disk: Set[ExpertId]) -> tuple[int, dict[str, int]]:
         """Return the number of experts that only absent members have, and how many of these each of them has."""
         absent = self._roster.absent(views)
-        nowhere = self._nowhere(views, on_disk) if absent else 0
+        nowhere = self._nowhere(views, on_disk) if absent else NO_EXPERTS
         has = {record.node: nowhere & self._had(record) for record in absent}
-        return _union(has.values()).bit_count(), {node: bits.bit_count() for node, bits in has.items()}
+        return len(union(has.values())), {node: len(experts) for node, experts in has.items()}
 
     def is_self_sufficient(self, views: Views) -> bool:
         """Return whether the nodes that are not leaving hold every expert."""
         return not self._lacking({view.node: view for view in views.values() if is_serving(view)})
 
-    def _can_restore(self, lacking: int, views: Views, on_disk: frozenset[ExpertId]) -> bool:
+    def _can_restore(self, lacking: ExpertSet, views: Views, on_disk: Set[ExpertId]) -> bool:
         """Return whether this node can get all of some experts. Custody fetches none from a peer's partial store."""
         peers = (view for view in views.values() if view.node != self._me and not view.suspect)
         if any(view.info and view.info.stores_model and view.info.state != "leaving" for view in peers):
             return True
-        return not lacking & ~self._on_own_disk(on_disk)
+        return not lacking - on_disk
 
-    def _absence(self, nowhere: int, absent: Sequence[MemberRecord], views: Views, now_s: float) -> str:
+    def _absence(self, nowhere: ExpertSet, absent: Sequence[MemberRecord], views: Views, now_s: float) -> str:
         """Name the absent members that have some experts, and the fewest that would bring them back."""
         has = {record.node: nowhere & self._had(record) for record in absent}
-        left = _union(has.values())
-        count = self._count(left.bit_count())
+        left = union(has.values())
+        count = self._count(len(left))
         described = last_seen([record for record in absent if has[record.node]], now_s)
         if enough := [node for node in has if has[node] == left]:
             advice = start_advice(self._roster, views, enough, is_one_enough=True)
         else:
             chosen = []
             while left:
-                chosen.append(max(((has[node] & left).bit_count(), node) for node in has)[1])
-                left &= ~has[chosen[-1]]
+                chosen.append(max((len(has[node] & left), node) for node in has)[1])
+                left -= has[chosen[-1]]
             advice = start_advice(self._roster, views, sorted(chosen), is_one_enough=False)
         return f"no running node has {count} of the model, only {described}: {advice}"
 
     def _shortage(
-        self, missing_bytes: int, absent: Sequence[MemberRecord], views: Views, now_s: float, lacking: int = 0
+        self, missing_bytes: int, absent: Sequence[MemberRecord], views: Views, now_s: float, lacking_count: int = 0
     ) -> str:
         advice = "start another node, or raise --capacity"
         if helpful := [record for record in absent if record.capacity_bytes]:
@@ -207,7 +204,7 @@ class Availability:
             advice = f"start {last_seen(helpful, now_s)}, or raise --capacity"
             if cut_off:
                 advice = f"{start_advice(self._roster, views, cut_off, is_one_enough=False)}, or raise --capacity"
-        unheld = f", and no node holds {lacking.bit_count()} {self._part}s" if lacking else ""
+        unheld = f", and no node holds {lacking_count} {self._part}s" if lacking_count else ""
         return (
             f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
             f"capacity are missing{unheld}; {advice}"
@@ -233,7 +230,7 @@ class Availability:
         found = {}
         for node in views:
             rest = [view for view in serving if view.node != node]
-            alone = held.get(node, 0) & ~_union(held[view.node] for view in rest)
+            alone = held.get(node, NO_EXPERTS) - union(held[view.node] for view in rest)
             parts = parts_without(views, node)
             if obstacle := self._obstacle(rest) or self._stranding(parts, rest):
                 found[node] = SwitchOff("service", obstacle)
@@ -268,7 +265,7 @@ class Availability:
         """Return why some nodes could not serve without the last one, and what would change that. Empty if they can."""
         if not nodes:
             return f"it is the only node; add a machine with {format_size(self._total_bytes)} for {self._part}s"
-        nowhere = self._all & ~_union(map(self._has, nodes))
+        nowhere = self._all - union(map(self._has, nodes))
         short_bytes = self._short_bytes(nodes)
         more = f"give the others {format_size(short_bytes)} more memory"
         if short_bytes and not any(map(can_page, nodes)):
@@ -281,36 +278,28 @@ class Availability:
 
     def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
         """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""
-        step_bytes = gcd(*self._layer_bytes.values())
-        return max(0, self._total_bytes - sum(size - size % step_bytes for size in map(capacity_of, nodes)))
+        return max(0, self._total_bytes - sum(size - size % self._step_bytes for size in map(capacity_of, nodes)))
 
     # -- sets of experts ---------------------------------------------------------------------------------------------
 
-    def _bits(self, bitmaps: LayerBitmaps) -> int:
-        stride = self._stride_bytes
-        joined = b"".join(bitmap[:stride].ljust(stride, b"\0") for bitmap in bitmaps)
-        return int.from_bytes(joined, "little") & self._all
+    def _among(self, bitmaps: LayerBitmaps) -> ExpertSet:
+        return self._all.among(enumerate(bitmaps))
 
-    def _lacking(self, views: Views) -> int:
-        return self._all & ~_union(self._sets_of(view).held for view in views.values())
+    def _lacking(self, views: Views) -> ExpertSet:
+        return self._all - union(self._sets_of(view).held for view in views.values())
 
-    def _nowhere(self, views: Views, on_disk: frozenset[ExpertId]) -> int:
+    def _nowhere(self, views: Views, on_disk: Set[ExpertId]) -> ExpertSet:
         """Return the experts that no running node has in memory or on disk."""
-        others = _union(self._has(view) for view in views.values() if view.node != self._me)
-        return self._lacking(views) & ~others & ~self._on_own_disk(on_disk)
+        others = union(self._has(view) for view in views.values() if view.node != self._me)
+        return self._lacking(views) - others - on_disk
 
-    def _on_own_disk(self, on_disk: frozenset[ExpertId]) -> int:
-        if self._own_disk[0] is not on_disk:
-            self._own_disk = on_disk, self._bits(layer_bitmaps(on_disk))
-        return self._own_disk[1]
-
-    def _has(self, view: NodeView) -> int:
+    def _has(self, view: NodeView) -> ExpertSet:
         """Return the experts in a running node's memory or on its disk."""
         if view.info is not None and view.info.stores_model and view.info.model_digest == self._digest:
             return self._all
         if view.info is None or (view.info.state == "starting" and view.stored is None):
             record = self._roster.records.get(view.node)
-            return 0 if record is None else self._had(record)
+            return NO_EXPERTS if record is None else self._had(record)
         return self._sets_of(view).anywhere
 
     def _sets_of(self, view: NodeView) -> _NodeSets:
@@ -318,30 +307,21 @@ class Availability:
         entries = view.holdings, view.stored, view.sleep
         known = self._sets.get(view.node)
         if known is None or not all(map(is_, known.entries, entries)):
-            held = self._bits(held_bitmaps(view))
-            known = _NodeSets(entries, held, held | self._bits(stored_bitmaps(view)))
+            held = self._among(held_bitmaps(view))
+            known = _NodeSets(entries, held, held | self._among(stored_bitmaps(view)))
             self._sets[view.node] = known
         return known
 
-    def _had(self, record: MemberRecord) -> int:
+    def _had(self, record: MemberRecord) -> ExpertSet:
         if record.model_digest != self._digest:
-            return 0
-        return self._all if record.stores_model else self._bits(record.experts)
+            return NO_EXPERTS
+        return self._all if record.stores_model else self._among(record.experts)
 
     def _count(self, count: int) -> str:
         return f"{count:,} {self._part}{'' if count == 1 else 's'}"
 
-    def _amount(self, bits: int) -> str:
-        stride = 8 * self._stride_bytes
-        mask = (1 << stride) - 1
-        size_bytes = sum(
-            size * (bits >> stride * layer & mask).bit_count() for layer, size in self._layer_bytes.items()
-        )
-        return f"{self._count(bits.bit_count())} ({format_size(size_bytes)})"
-
-
-def _union(sets: Iterable[int]) -> int:
-    return reduce(or_, sets, 0)
+    def _amount(self, experts: ExpertSet) -> str:
+        return f"{self._count(len(experts))} ({format_size(self._sizes.bytes_of(experts))})"
 
 
 def _is_available(view: NodeView) -> bool:

@@ -7,13 +7,14 @@ import networkx
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.mesh.gossip.messages import Endpoints, NodeInfo
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.switching.sleep import SleepReport
 from meshmoe.status.availability import Availability, OwnState, SwitchOff
 from meshmoe.status.schema import PeerStatus
@@ -26,7 +27,9 @@ DIGEST = "ab" * 32
 def test_a_node_is_not_needed_beside_one_that_holds_the_whole_model(layer_bytes):
     sizes = {ExpertId(layer, index): size for layer, size in enumerate(layer_bytes) for index in range(8)}
     info = NodeInfo("serving", Endpoints("10.0.0.1", 7337), "test", DIGEST, sum(sizes.values()))
-    views = {name: NodeView(name, 1, info=info, holdings=dict(enumerate(layer_bitmaps(sizes)))) for name in "ab"}
+    views = {
+        name: NodeView(name, 1, info=info, holdings=dict(enumerate(ExpertSet.of(sizes).bitmaps()))) for name in "ab"
+    }
     found = Availability("a", DIGEST, sizes, "expert", Roster("a")).switch_off(views, {})
     assert found == dict.fromkeys("ab", SwitchOff("nothing"))
 
@@ -51,7 +54,7 @@ def test_the_member_that_closed_nodes_talk_through_is_needed_unless_each_can_ser
 
 
 def sleeping(name, experts, capacity_bytes):
-    stored = Stored(layer_bitmaps(ExpertId(0, index) for index in experts), capacity_bytes)
+    stored = Stored(ExpertSet.of(ExpertId(0, index) for index in experts).bitmaps(), capacity_bytes)
     info = NodeInfo("starting", Endpoints("10.0.0.1", 7337), "test", DIGEST)
     return NodeView(name, 1, info=info, stored=stored, sleep=SleepReport("asleep"))
 

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from meshmoe.core.errors import CapacityError, PeerError
-from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import expert_form, experts_kind
@@ -57,12 +57,14 @@ class ExpertPool:
     Attributes:
         capacity_bytes: The memory budget.
         ram_bytes: The RAM that the experts may take without a GPU. If they all fit, they may be pinned for uploads.
+        resident: The resident experts. It is replaced as a whole, so any thread may read it.
         changes: The number of additions, replacements and evictions so far.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes
         self.ram_bytes = 0
+        self.resident = NO_EXPERTS
         self.changes = 0
         self._lock = threading.Lock()
         self._resident: dict[ExpertId, Expert] = {}
@@ -118,19 +120,21 @@ class ExpertPool:
             CapacityError: They do not fit, or one is already resident. None is added then.
         """
         size_bytes = sum(one.size_bytes for one in weights.values())
+        added = ExpertSet.of(weights)
         with self._lock:
             if twice := weights.keys() & self._resident.keys():
                 raise CapacityError(f"expert {min(twice)} is already resident")
             if size_bytes > self.free_bytes:
                 raise CapacityError(
-                    f"expert {ExpertSet.of(weights)} of {format_size(size_bytes)} does not fit: "
+                    f"expert {added} of {format_size(size_bytes)} does not fit: "
                     f"{format_size(self.free_bytes)} of {format_size(self.capacity_bytes)} are free; "
                     "evict others first or give the node more memory"
                 )
             self._used_bytes += size_bytes
             self._resident.update(weights)
+            self.resident |= added
             self.changes += len(weights)
-        self._notify(weights, resident=True)
+        self._notify(added, resident=True)
 
     def replace(self, expert: ExpertId, weights: Expert) -> None:
         """Exchange an expert's weights for the same ones in another form, unless it has been evicted meanwhile."""
@@ -145,19 +149,21 @@ class ExpertPool:
         with self._lock:
             evicted = {expert: self._resident.pop(expert) for expert in experts if expert in self._resident}
             self._used_bytes -= sum(weights.size_bytes for weights in evicted.values())
+            gone = ExpertSet.of(evicted)
+            self.resident -= gone
             self.changes += len(evicted)
-        self._notify(evicted, resident=False)
+        self._notify(gone, resident=False)
         return bool(evicted)
 
     def subscribe(self, listener: Listener) -> None:
         """Call ``listener`` after every change, on the thread that made it, outside the pool's lock."""
         self._listeners.append(listener)
 
-    def _notify(self, changed: Mapping[ExpertId, Expert], *, resident: bool) -> None:
+    def _notify(self, changed: ExpertSet, *, resident: bool) -> None:
         if not changed:
             return
         for listener in self._listeners:
-            listener(PoolChange(ExpertSet.of(changed), resident))
+            listener(PoolChange(changed, resident))
 
 
 class Expert:

@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from enum import IntEnum
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
-from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName, ShortText
 from meshmoe.mesh.switching.records import EXPERTS_MAX
 
 type LayerBitmaps = Annotated[tuple[Annotated[bytes, Meta(max_length=8192)], ...], Meta(max_length=4096)]
 """A set of experts, as one bitmap for each layer up to the last one that has any."""
-
-
-def layer_bitmaps(experts: Iterable[ExpertId]) -> LayerBitmaps:
-    """Encode a set of experts."""
-    bits: dict[int, int] = {}
-    for layer, index in experts:
-        bits[layer] = bits.get(layer, 0) | 1 << index
-    layers = (bits.get(layer, 0) for layer in range(1 + max(bits, default=-1)))
-    return tuple(one.to_bytes((one.bit_length() + 7) // 8, "little") for one in layers)
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True):

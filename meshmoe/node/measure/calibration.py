@@ -17,7 +17,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import suppress
-from itertools import pairwise
+from itertools import islice, pairwise
 from statistics import median
 from typing import NamedTuple
 
@@ -39,8 +39,8 @@ from meshmoe.sharing.remote.client import Client
 
 logger = logging.getLogger(__name__)
 
-_FILLING_LOOK_S = 0.1
-"""Limits how often the resident experts are counted while they arrive."""
+_SAMPLED_MAX = 4096
+"""The most experts among which those to time are chosen. It leaves more in each layer than a token uses."""
 
 TRIES = 7
 MOMENTS = 3
@@ -116,7 +116,6 @@ async def measurements(
     with trio.move_on_after(_FILLING_S):
         while engine.pool.used_bytes < _FILLED_BYTES and not whole_run(engine):
             await peers.wait_changed()
-            await trio.sleep(_FILLING_LOOK_S)
     best = None
     gpu = engine.backend.gpu is not None
     was_loading = True
@@ -181,9 +180,9 @@ async def _time_calls(engine: Engine, peers: Peers, client: Client) -> None:
 
 async def measure_experts(engine: Engine) -> ExpertTimes:
     """Measure the times, in about a second. At least one expert must be resident."""
-    resident = engine.pool.weights()
-    ((layer, _),) = Counter(expert.layer for expert in resident).most_common(1)
-    index = min(expert.index for expert in resident if expert.layer == layer)
+    resident = engine.pool.resident
+    ((layer, _),) = _counts_by_layer(resident).most_common(1)
+    index = resident.in_layer(layer).lowest().index
     hidden = torch.zeros(1, engine.model.shape.expert_input_size, dtype=engine.model.dtype)
     best = ExpertTimes(math.inf, math.inf)
     run = whole_run(engine)[:_LAYERS_MAX]
@@ -219,7 +218,7 @@ def whole_run(engine: Engine) -> range:
 
     Layers that the routes do not expect on this node's GPU are left out, because their trunk would displace experts.
     """
-    counts = Counter(expert.layer for expert in engine.pool.weights())
+    counts = _counts_by_layer(engine.pool.resident)
     lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
     if any(shares := engine.backend.routes.gpu_shares):
         lacks = [
@@ -231,9 +230,16 @@ def whole_run(engine: Engine) -> range:
     return max((range(before + 1, end) for before, end in pairwise(ends)), key=len)
 
 
+def _counts_by_layer(experts: ExpertSet) -> Counter[int]:
+    return Counter({layer: bits.bit_count() for layer, bits in experts.layers().items()})
+
+
 def _read_experts(_: Job, engine: Engine) -> ExpertTimes:
     """Measure the per-byte times. Runs on the compute thread."""
-    resident = engine.pool.experts()
+    weights = engine.pool.weights()
+    # A sample of a large model is enough, unless it might miss the few experts that a GPU holds.
+    step = 1 if engine.backend.gpu is not None else 1 + len(weights) // _SAMPLED_MAX
+    resident = {expert: one.size_bytes for expert, one in islice(weights.items(), None, None, step)}
     sizes = {expert: engine.model.expert_bytes[expert.layer] for expert in resident}
     # Plans take the speed of expanded experts, and add the cost of compact ones themselves.
     least_bytes = engine.model.least_expert_bytes

@@ -45,7 +45,7 @@ async def warm_up(engine: Engine) -> None:
                 await engine.compute.run(Priority.PREFILL, _passes, engine, [1])
             if gpu is not None:
                 await engine.compute.run(Priority.PREFILL, _passes, engine, [_PROMPT_ROWS])
-                await _record(engine, whole=gpu.experts >= len(engine.pool.experts()))
+                await _record(engine, whole=gpu.experts >= len(engine.pool.resident))
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
             _log.info("the GPU was not warmed up: %s", error)  # requests still work, as after any such failure
 

@@ -11,10 +11,11 @@ from typing import NamedTuple
 import trio
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
 from meshmoe.mesh.gossip.messages import pack
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
@@ -58,7 +59,7 @@ class DormantModel:
 
     network: Network
     availability: Availability
-    on_disk: frozenset[ExpertId]
+    on_disk: ExpertSet
 
     def problem(self) -> MeshmoeError | None:
         """Return why a request would be refused after waking the model, or None if it would be served."""
@@ -129,9 +130,9 @@ def _modified_ns(path: Path) -> int | None:
         return None
 
 
-def stored_entry(on_disk: frozenset[ExpertId], share: Share) -> tuple[Stored, ...]:
+def stored_entry(on_disk: ExpertSet, share: Share) -> tuple[Stored, ...]:
     """Return the gossip entry for a sleeping model, or nothing if it has too many experts for one: over 60,000."""
-    stored = Stored(layer_bitmaps(on_disk), share.capacity_bytes, share.can_page)
+    stored = Stored(on_disk.bitmaps(), share.capacity_bytes, share.can_page)
     try:
         pack(stored)
     except ValueError:
@@ -143,7 +144,7 @@ async def publish_dormant(settings: NodeSettings, network: Network, source: Mode
     """Tell the mesh what this node has of a model that has slept since the node started."""
     weights = source.source
 
-    def survey() -> tuple[Availability, frozenset[ExpertId], tuple[Stored, ...]]:
+    def survey() -> tuple[Availability, ExpertSet, tuple[Stored, ...]]:
         needs = needs_of(weights, settings.weights, settings.dtype)
         # Capacities count the experts as they are packed in memory.
         stored_bytes = sum(layer.expert_bytes * layer.n_experts for layer in weights.layers)
@@ -151,7 +152,7 @@ async def publish_dormant(settings: NodeSettings, network: Network, source: Mode
         sizes = {expert: layer_bytes[expert.layer] for expert in weights.experts()}
         digest = source.manifest.model_digest
         availability = Availability(settings.node, digest, sizes, weights.architecture.part, network.peers.roster)
-        on_disk = frozenset(filter(weights.has_expert, sizes))
+        on_disk = ExpertSet.of(filter(weights.has_expert, sizes))
         return availability, on_disk, stored_entry(on_disk, _expected_share(settings, source, needs))
 
     availability, on_disk, stored = await trio.to_thread.run_sync(survey)

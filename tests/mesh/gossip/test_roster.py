@@ -6,14 +6,15 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.gossip.messages import LocalModelInfo, NodeInfo, pack, unpack
 from meshmoe.mesh.gossip.roster import FORGET_AFTER_S, Roster
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.gossip.whereabouts import Absent, Stored, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored
 
-SOME = layer_bitmaps([ExpertId(0, 1), ExpertId(2, 9)])
+SOME = ExpertSet.of([ExpertId(0, 1), ExpertId(2, 9)]).bitmaps()
 
 
 def view(node, generation=1, state="serving", experts=SOME, **changes):
