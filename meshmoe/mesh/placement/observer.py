@@ -178,13 +178,13 @@ class MeshObserver:
         """Return whether routes are due. Gossip changes constantly, but rarely affects them.
 
         Demand and measured times change without a notification, but only while this node ``computes`` for any node.
-        Its routes follow moving weights only while it ``has_requests`` of its own.
+        While weights move or are missing, its routes follow them only if it ``has_requests`` of its own.
         """
         peers = self.trusted_peers()
         is_complete = self._experts <= self._view.held()
         are_usable = self._routed_links.keys() <= set(peers) and self._was_complete == is_complete
         # All nodes would route after every arrival: test_routes_follow_moving_weights_only_for_requests.
-        if self.is_moving and not has_requests and are_usable:
+        if (self.is_moving or not is_complete) and not has_requests and are_usable:
             return False
         self._was_complete = is_complete
         links = {name: self._link(name) or UNKNOWN for name in peers}

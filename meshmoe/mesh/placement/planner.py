@@ -429,7 +429,9 @@ class Planner:
             return
         # Disturbed or missing speeds would move weights for a gain that is not there:
         # test_a_plan_that_works_is_left_alone_while_weights_move_or_a_speed_is_unknown.
-        if (view.moving or is_unsure) and works(mesh, current):
+        # A peer that exceeds its capacity sees to that in its own turn.
+        can_wait = works(mesh, current) or (mesh.is_complete(current) and not is_over)
+        if (view.moving or is_unsure) and can_wait:
             return
         self._hold.end()
         # All would find about the same: test_a_change_costs_a_search_or_two_however_many_nodes_there_are.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import median
 
 import networkx as nx
 import numpy as np
@@ -38,6 +39,9 @@ _UNMEASURED_SLOWER = 20.0
 _NOISE_FACTOR_MAX = 1.5
 """Identical machines have measured prefill speeds that differ by a factor of 1.36. A larger one has a lasting cause,
 such as a battery's power limit."""
+
+_RTT_NOISE_S = 0.75e-3
+"""Waking a sleeping or busy CPU makes the round trips of identical links differ by up to this much."""
 
 _SETTLE_S_MIN = 2.0
 """Even a single expert's move is signalled for this long, so that everything that polls the signal notices it."""
@@ -184,6 +188,7 @@ def planner_view_of(
         for other in names[:at]:
             rtt_s, rate = _between(me, own, serving, one, other)
             graph.add_edge(one, other, rtt_s=rtt_s, rate_bytes_per_s=rate)
+    _level_links(graph)
     _remove_missing_links(graph, serving)
     _add_exchanges(graph, serving)
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
@@ -198,6 +203,15 @@ def _neighbors(me: NodeId, model: ModelBytes, serving: Mapping[NodeId, NodeView]
 
     capacity_bytes = {name: view.info.capacity_bytes for name, view in serving.items() if view.info is not None}
     return neighborhood(me, capacity_bytes, model.total_bytes, near)
+
+
+def _level_links(graph: nx.Graph[NodeId]) -> None:
+    """Give one round trip to the links that only noise separates from the shortest, so that it reorders no pipeline."""
+    rtts_s: dict[tuple[NodeId, NodeId], float] = nx.get_edge_attributes(graph, "rtt_s")
+    if rtts_s:
+        limit_s = min(rtts_s.values()) + _RTT_NOISE_S
+        alike = {pair: rtt_s for pair, rtt_s in rtts_s.items() if rtt_s < limit_s}
+        nx.set_edge_attributes(graph, dict.fromkeys(alike, median(alike.values())), "rtt_s")
 
 
 def _remove_missing_links(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:

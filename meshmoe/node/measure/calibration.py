@@ -148,7 +148,8 @@ async def measurements(
         best = times if best is None else times.least(best)
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
         yield best
-        await _time_calls(engine, peers, client)
+        if not is_moving():  # Calls that wait behind weights would make this node seem far from all others.
+            await _time_calls(engine, peers, client)
 
 
 async def _wait_until_loaded(engine: Engine) -> None:

@@ -32,6 +32,7 @@ class Node:
 
 def test_an_idle_node_neither_plans_nor_routes_for_the_noise_of_its_links():
     node = Node()
+    node.receive(8)
     assert node.passes() == (True, True)
     for node.rtt_s in 10 * (0.8e-3, 1.3e-3):
         assert node.passes(after_s=60.0) == (False, False)

@@ -30,6 +30,13 @@ def test_links_and_machines():
     assert mesh.share[2] == mesh.share.max() and mesh.calls.shape[1:] == (3, 2)
 
 
+@pytest.mark.parametrize(("far_s", "expected_s"), [(0.8e-3, [0.5e-3] * 3), (5e-3, [0.4e-3, 0.4e-3, 5e-3])])
+def test_links_that_differ_only_by_noise_count_as_equal(far_s, expected_s):
+    views = [view(A), view(B, links=[Link("c", 7000, 0, 500)]), view(C)]
+    graph = see(views, {B: (0.3e-3, 1e8), C: (far_s, 1e8)}).graph
+    assert sorted(rtt_s for *_, rtt_s in graph.edges(data="rtt_s")) == pytest.approx(expected_s)
+
+
 def test_a_gpu_has_a_speed_of_its_own():
     told = {"card_bytes": 4000, "memory_bytes_per_s": 5, "expert_rows_per_s": 1}
     fast = view(A, rate=100)

@@ -253,7 +253,7 @@ def _refilled(mesh: MeshCosts, current: Mask, nodes: Sequence[int]) -> Mask:
 
 
 def first_plan(mesh: MeshCosts, current: Mask, newcomers: Sequence[int], rng: np.random.Generator) -> Mask:
-    """Return the placement in which new nodes have their first experts. Others change only to complete it.
+    """Return the placement in which new nodes have their first experts. Others change only to make it work.
 
     Several new nodes take their parts of the best plan, unless that makes working nodes fetch from peers. So does one
     that is in a group there. Each other one takes its `own_choice`.
@@ -265,7 +265,10 @@ def first_plan(mesh: MeshCosts, current: Mask, newcomers: Sequence[int], rng: np
     sizes = mesh.held_bytes(proposed)
     placed = [node for node in newcomers if 0 < sizes[node] <= mesh.capacity_bytes[node]]
     is_joint = len(placed) == len(newcomers) > 1
-    if len(newcomers) == 1 or _needs_peers(mesh, proposed, current):
+    needs_peers = _needs_peers(mesh, proposed, current)
+    if is_joint and not needs_peers and works(mesh, proposed) and not works(mesh, current):
+        return proposed
+    if len(newcomers) == 1 or needs_peers:
         # A range of layers would have to be exchanged again for the group:
         # test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the_others.
         grouped = {node for group in token_times(mesh, proposed).groups for node in group.members}
