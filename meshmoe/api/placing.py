@@ -5,6 +5,7 @@ It loads nothing, and switches nothing. No other request switches a mesh either,
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -22,18 +23,23 @@ from meshmoe.core.units import format_size
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.mesh_fit import running_fit
 from meshmoe.library.needs import needs_of
-from meshmoe.library.recommended import recommended_model
+from meshmoe.library.recommended import recommended_model, require_hub_name
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
+from meshmoe.node.switch.preparing import describe_on_hub
 
 
 class PlaceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The request: the name of a listed or recommended ``model``, or a ``path``, which the node lists from then on."""
+    """The request: the name of a listed or recommended ``model``, or a ``path``, which the node lists from then on.
+
+    With ``download``, the name is one on the hub, where the node reads the model's headers.
+    """
 
     model: Annotated[str, Meta(max_length=500)] = ""
     path: Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")] = ""
+    download: bool = False
 
 
 class ModelPlace(msgspec.Struct):
@@ -72,6 +78,10 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
         name = (await registry.select(body.model or body.path)).name
         return ModelPlace(name, "shared", f"{name} is the only model")
     node: Node = request.app.state.service
+    if body.download:
+        caller_of(request).require(Permission.CHANGE_MODELS, "looking a model up on the hub")
+        describe = partial(describe_on_hub, node.settings, require_hub_name(body.model))
+        return await _place(node, body.model, (await trio.to_thread.run_sync(describe, abandon_on_cancel=True)).needs)
     if body.path and node.settings.local_memory_bytes == 0:
         return await _place(node, body.path, await _read_needs(node, Path(body.path)))
     name = await registry.add(Path(body.path)) if body.path else body.model

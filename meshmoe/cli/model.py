@@ -10,9 +10,10 @@ import msgspec
 from rich.console import Console
 
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.manage.pull import ProgressBars, fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.manage.served import named_or_served
 from meshmoe.cli.options import MODEL_OR_NAME, socket_option
+from meshmoe.cli.progress import showing, switch_steps
 from meshmoe.cli.views.status_summary import switch_step
 from meshmoe.core.errors import (
     CheckpointError,
@@ -24,7 +25,7 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import cache_dir
 from meshmoe.library.places import find_named, is_short_name
 from meshmoe.mesh.switching.machine import FILES_MISSING
-from meshmoe.status.schema import SwitchStatus
+from meshmoe.status.schema import NodeStatus, SwitchStatus
 
 
 @click.group()
@@ -40,9 +41,9 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     """Switch the whole mesh to another model.
 
     NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, a name from `meshmoe list`, or a model that the mesh
-    has served before. It is downloaded to this machine if no node has it, and the other nodes copy it from here. The
-    old model serves until the new one is ready, and stays if the new one does not load or fit. Members, keys and tokens
-    do not change.
+    has served before. If no node has it, each downloads only its part, and the same command resumes that. The old
+    model serves until the new one is ready, and stays if the new one does not load or fit. Members, keys and tokens do
+    not change.
 
     Ctrl-C does not stop a switch that the nodes are preparing. To cancel it, use the current model again.
 
@@ -52,9 +53,10 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     """
     client = NodeClient(socket_path)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    client.get("/mesh/status")  # fail before a download if there is no node
+    status = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus)
     name = name.strip()
     unusable = None
+    is_on_peer = False
     try:
         wanted = MODEL_OR_NAME.convert(name, None, None)
     except CheckpointError as error:
@@ -74,8 +76,12 @@ def use(name: str, socket_path: Path, force: bool) -> None:
                 raise
             if unusable is not None:
                 raise unusable from None
+            is_on_peer = isinstance(error, RequestError) and error.code == "model_on_peer"
         else:
             return
+    if isinstance(wanted, str) and has_peers(status) and not is_on_peer:
+        _switch(client, {"name": wanted, "download": True, "force": force}, console)
+        return
     path = fetched(wanted, console, asked=name)
     assert path is not None
     # Several names in Ollama's store share a file, and each has its own Modelfile.
@@ -96,10 +102,18 @@ def unshare(name: str, socket_path: Path) -> None:
     click.echo(f"the mesh no longer shares {answer['model']}")
 
 
-def switch_on_demand(socket_path: Path, model: str | Path) -> str:
-    """Share a listed model, or one at a path, that sleeps when it is idle. Returns its name. Raises `MeshmoeError`."""
+def has_peers(status: NodeStatus) -> bool:
+    """Return whether other nodes run, which would take parts of a download."""
+    return any(peer.state in ("alive", "joining") and not peer.is_self for peer in status.peers)
+
+
+def switch_on_demand(socket_path: Path, model: str | Path, *, download: bool = False) -> str:
+    """Share a listed model, or one at a path, that sleeps when it is idle. Returns its name. Raises `MeshmoeError`.
+
+    With ``download``, it is one on the hub, of which each node downloads its part.
+    """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    body = {"path" if isinstance(model, Path) else "name": str(model), "may_sleep": True}
+    body = {"path" if isinstance(model, Path) else "name": str(model), "may_sleep": True, "download": download}
     return str(_follow_switch(NodeClient(socket_path), body, console)["model"])
 
 
@@ -111,7 +125,7 @@ def _switch(client: NodeClient, body: dict[str, object], console: Console) -> No
 def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Console) -> dict[str, object]:
     """Ask the node for a switch, and show its progress. Returns the last line of its response."""
     shown = ""
-    with client.post("/mesh/model", body) as lines, ProgressBars(console) as bars:
+    with client.post("/mesh/model", body) as lines, showing(console) as show:
         for line in lines:
             answer = msgspec.json.decode(line)
             raise_if_error(answer)
@@ -120,10 +134,9 @@ def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Cons
             switch = msgspec.convert(answer, SwitchStatus)
             step = f"{switch.model}: {switch_step(switch, amounts=False)}"
             if step != shown and not switch.failure:
-                bars.say(f"{step} ...")
+                console.print(f"{step} ...", markup=False)
                 shown = step
-            if switch.done_bytes < switch.total_bytes:
-                bars("hashing" if switch.stage == "checking" else "copying", switch.done_bytes, switch.total_bytes)
+            show(switch_steps(switch))
     raise NoNodeError("the node went away during the switch: see `meshmoe status` on another node")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.state.settings", "rich.progress", "trio"]
+__lazy_modules__ = ["meshmoe.state.settings", "rich.live", "rich.progress", "trio"]
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -10,18 +10,22 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
-from rich.console import Console
-from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+from rich.console import Console, Group
+from rich.live import Live
+from rich.progress import BarColumn, Progress, SpinnerColumn, TaskID, TextColumn, TimeElapsedColumn
+from rich.text import Text
 
 from meshmoe.cli.advice import addressed, command
 from meshmoe.core.files import read_settings
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
-from meshmoe.core.units import format_size, format_time_left
+from meshmoe.core.units import format_size
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.network.addresses import is_here_only
 from meshmoe.state.settings import NodeSettings
-from meshmoe.status.schema import NodeStatus
+from meshmoe.status.progress import NodeProgress, mesh_progress
+from meshmoe.status.schema import NodeStatus, SwitchStatus
+from meshmoe.status.slowdowns import loading_progress
 
 if TYPE_CHECKING:
     from meshmoe.mesh.custody.budget import LoadingProgress
@@ -54,12 +58,16 @@ ANSWERS = ("ibm-granite/granite-3.1-1b-a400m-instruct", "2.7 GB")
 
 
 class Step(NamedTuple):
-    """One thing that startup is waiting for. ``total`` is 0 if its size is unknown."""
+    """One thing that startup is waiting for. ``total`` is 0 if its size is unknown.
+
+    If it ``is_line``, a terminal shows only its ``amount``, which leaves no space for a bar.
+    """
 
     what: str
     done: int = 0
     total: int = 0
     amount: str = ""
+    is_line: bool = False
 
 
 @contextmanager
@@ -71,6 +79,17 @@ def waiting(console: Console, what: str) -> Iterator[None]:
         return
     console.print(f"{what} ...", markup=False)
     yield
+
+
+def switch_steps(switch: SwitchStatus) -> list[Step]:
+    """Return the progress of a switch, while it hashes or fetches weights."""
+    if switch.done_bytes >= switch.total_bytes:
+        return []
+    if switch.progress is None:
+        amount = f"{format_size(switch.done_bytes)} of {format_size(switch.total_bytes)}"
+        return [Step("hashing", switch.done_bytes, switch.total_bytes, amount)]
+    what = "downloading" if switch.is_download else "copying"
+    return [Step(what, switch.done_bytes, switch.total_bytes, str(switch.progress), is_line=True)]
 
 
 def steps(status: NodeStatus) -> list[Step]:
@@ -97,7 +116,10 @@ def steps(status: NodeStatus) -> list[Step]:
         found.append(Step(what, coverage.covered, coverage.total, amount))
     if status.phase in ("joining", "fetching") and len(status.peers) < 2:  # There is no mesh to speak of yet.
         return found or [Step(_PHASES["starting"])]
-    return found or [Step(_PHASES.get(status.phase, status.phase))]
+    found = found or [Step(_PHASES.get(status.phase, status.phase))]
+    if (progress := loading_progress(status)) is not None and progress.left_bytes >= _SHOWN_BYTES_MIN:
+        found.append(Step("all nodes", found[-1].done, found[-1].total, str(progress), is_line=True))
+    return found
 
 
 async def show_progress(node: Node, console: Console) -> None:
@@ -107,6 +129,17 @@ async def show_progress(node: Node, console: Console) -> None:
             status = node.status()
             show(steps(status))
             await trio.sleep(_pause_s(status, 0.2 if console.is_terminal else 1.0))
+
+
+async def show_switches(node: Node, console: Console) -> None:
+    """Show how far the mesh is with fetching each model that it is asked to share, until cancelled."""
+    switcher = node.switcher
+    while True:
+        await switcher.until_preparing()
+        with showing(console) as show:
+            while switcher.ledger.preparing is not None and (switch := switcher.status()) is not None:
+                show(switch_steps(switch))
+                await trio.sleep(0.5)
 
 
 async def show_loading(node: Node, console: Console) -> None:
@@ -154,13 +187,12 @@ async def _show_batch(node: Node, console: Console, loading: LoadingProgress) ->
     with showing(console) as show:
         while trio.current_time() - busy_s < _SETTLED_S:
             done_bytes = loading.done_bytes - began_bytes
-            total_bytes = done_bytes + loading.left_bytes
-            amount = f"{format_size(done_bytes)} of {format_size(total_bytes)}"
-            if loading.left_bytes:
+            own = NodeProgress(loading.left_bytes, loading.bytes_per_s, done_bytes)
+            if (progress := mesh_progress({"this node": own})) is not None:
                 busy_s = trio.current_time()
-                if loading.bytes_per_s:
-                    amount += f", {format_time_left(loading.left_bytes / loading.bytes_per_s)}"
-            show([Step(what, done_bytes, total_bytes, amount)] if loading.left_bytes else [])
+                show([Step(what, done_bytes, done_bytes + own.left_bytes, str(progress), is_line=True)])
+            else:
+                show([])
             await trio.sleep(0.5)
 
 
@@ -192,27 +224,33 @@ def showing(console: Console) -> Iterator[Callable[[list[Step]], None]]:
         TextColumn("{task.fields[amount]}"),
         TimeElapsedColumn(),
     )
-    with Progress(
-        *columns, console=console, transient=True, refresh_per_second=5, disable=not console.is_terminal
-    ) as progress:
-        bars: dict[str, int] = {}
-        printed: dict[str, int] = {}
+    progress = Progress(*columns, console=console)
+    bars: dict[str, TaskID] = {}
+    printed: dict[str, int] = {}
 
-        def show(current: list[Step]) -> None:
-            now = {step.what: step for step in current}
-            for what in bars.keys() - now.keys():
-                progress.remove_task(bars.pop(what))  # type: ignore[arg-type]
-            for what, step in now.items():
-                tenth = 10 * step.done // step.total if step.total else 0
-                if not console.is_terminal and printed.get(what) != tenth:
-                    printed[what] = tenth
-                    console.print(f"{what}{step.amount and f': {step.amount}'} ...", markup=False)
-                if what not in bars:
-                    bars[what] = progress.add_task(what, total=None, amount="")
-                bar = bars[what]
-                progress.update(bar, completed=step.done, total=step.total or None, amount=step.amount)  # type: ignore[arg-type]
+    def print_tenths(current: list[Step]) -> None:
+        for step in current:
+            tenth = 10 * step.done // step.total if step.total else 0
+            if printed.get(step.what) != tenth:
+                printed[step.what] = tenth
+                console.print(f"{step.what}{step.amount and f': {step.amount}'} ...", markup=False)
 
-        yield show
+    def draw(current: list[Step]) -> None:
+        now = {step.what: step for step in current if not step.is_line}
+        for what in bars.keys() - now.keys():
+            progress.remove_task(bars.pop(what))
+        for what, step in now.items():
+            if what not in bars:
+                bars[what] = progress.add_task(what, total=None, amount="")
+            progress.update(bars[what], completed=step.done, total=step.total or None, amount=step.amount)
+        lines = [Text(step.amount) for step in current if step.is_line]
+        live.update(Group(*([progress] if bars else []), *lines))
+
+    if not console.is_terminal:
+        yield print_tenths
+        return
+    with Live(console=console, transient=True, refresh_per_second=5) as live:
+        yield draw
 
 
 async def wait_until_served(node: Node, console: Console) -> None:

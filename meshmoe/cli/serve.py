@@ -29,6 +29,7 @@ from meshmoe.cli.progress import (
     print_join_command,
     show_loading,
     show_progress,
+    show_switches,
     wait_until_served,
     waiting,
 )
@@ -203,6 +204,7 @@ async def _live_announced(
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
         nursery.start_soon(_announce_each_model, node, addresses.http, log, beacon, announced)
+        nursery.start_soon(show_switches, node, console)
         if console.is_terminal:
             nursery.start_soon(suggest)
         if not settings.allow_sleep:

@@ -124,7 +124,7 @@ def generated_directory(directory: Path, generate: Callable[[Path], None]) -> No
         Exception: Whatever ``generate`` raises.
     """
     with _directory_locks.setdefault(directory, threading.Lock()):  # generating a tokenizer twice would take seconds
-        if not _is_intact(directory):
+        if not is_intact(directory):
             _generate(directory, generate)
 
 
@@ -147,7 +147,8 @@ def _generate(directory: Path, generate: Callable[[Path], None]) -> None:
         shutil.rmtree(fresh, ignore_errors=True)
 
 
-def _is_intact(directory: Path) -> bool:
+def is_intact(directory: Path) -> bool:
+    """Return whether a `generated_directory` has all of its files, unchanged."""
     try:
         lines = checked((directory / _LIST_FILE).read_bytes())
     except OSError:

@@ -111,7 +111,8 @@ class ModelHistory(msgspec.Struct, frozen=True):
         ``path`` must be a `model_path`.
         """
         before = self.of_digest(ref.digest) or KnownModel(ref)
-        ref = msgspec.structs.replace(ref, hub_name=ref.hub_name or before.ref.hub_name)
+        if not ref.revision and ref.hub_name in ("", before.ref.hub_name):
+            ref = msgspec.structs.replace(ref, hub_name=before.ref.hub_name, revision=before.ref.revision)
         known = msgspec.structs.replace(before, ref=ref)
         if path is not None:
             known = KnownModel(ref, str(path), ollama_name)

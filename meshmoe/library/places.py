@@ -236,6 +236,11 @@ def _of_node(state: Path) -> Iterator[Copy]:
             origin = parse_hub_name(seen.ref.hub_name) if seen is not None else None
             name = name_of_store(store) or aliases[0]
             yield Copy("peers", name, store, store.resolve(), aliases=aliases, origin=origin, state=state)
+        elif not store.is_symlink() and (origin := local.origin_of(store)) is not None:  # its part of a download
+            origin = HubName(origin.repository, origin.tag)
+            aliases = (store.name[:DIGEST_CHARS],)
+            name = name_of_store(store) or aliases[0]
+            yield Copy("peers", name, store, store.resolve(), False, aliases=aliases, origin=origin, state=state)
 
 
 def _of_cache(folder: Path) -> Iterator[Copy]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from meshmoe.core.errors import RequestError
 from meshmoe.model.files.names import HubName, library_name, parse_hub_name
 from meshmoe.model.files.ollama import is_registry_off
 
@@ -69,6 +70,13 @@ def name_to_pull(text: str) -> HubName | None:
         CheckpointError: The text is a URL, but not that of a model.
     """
     return parse_hub_name(full_name(text)) or (None if is_registry_off() else library_name(text))
+
+
+def require_hub_name(text: str) -> str:
+    """Return `name_to_pull` as a text. Raises as that does, and `RequestError` if the text is no such name."""
+    if (name := name_to_pull(text)) is None:
+        raise RequestError(f"{text!r} is not a name on the hub: write OWNER/NAME, or a name from Ollama's library")
+    return str(name)
 
 
 def full_name(name: str) -> str:

@@ -216,7 +216,7 @@ def _require_not_in_custody(copy: Copy) -> None:
 def _require_known_files(copy: Copy) -> None:
     """Refuse a download whose files cannot be told from the user's."""
     directory = copy.directory
-    if copy.hub_name is None or local.is_store(directory):
+    if copy.hub_name is None or copy.place == "peers" or local.is_store(directory):
         return
     local.finish_commit(directory)
     if record := local.read_record(directory):
@@ -247,7 +247,8 @@ def _files_of(copy: Copy) -> tuple[list[Path], list[Path]]:
     files = [directory / name for name in sorted(names)]
     stored = []
     edited = []
-    if local.is_store(directory) or all((directory / name).is_file() for name in (MANIFEST_NAME, TRUNK_NAME)):
+    has_trunk = all((directory / name).is_file() for name in (MANIFEST_NAME, TRUNK_NAME))
+    if copy.place == "peers" or local.is_store(directory) or has_trunk:
         stored = _store_files(copy)
         edited = _users_files_in_store(directory) if copy.place != "peers" else []
     files = [path for path in files if path not in stored] + stored
@@ -258,6 +259,7 @@ def _files_of(copy: Copy) -> tuple[list[Path], list[Path]]:
 def _store_files(copy: Copy) -> list[Path]:
     directory = copy.directory
     inner = [one for one in (*expert_files(directory), *directory.glob("tower/*")) if not one.parent.is_symlink()]
+    inner += [one for one in directory.glob(".hub-*/*") if copy.place == "peers" and not one.parent.is_symlink()]
     named = [*STORE_FILES, *([NAME_FILE] if copy.place == "peers" else [])]
     outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
     return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone

@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
@@ -31,6 +30,7 @@ from meshmoe.network.returning import is_returning, knows_members, remember_join
 from meshmoe.network.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
 from meshmoe.node.local.usage import last_run
+from meshmoe.node.switch.downloading import adopt_download
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.sharing.weights.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
 from meshmoe.state.paths import download_dirs, store_for
@@ -343,8 +343,6 @@ class Arrival:
             elif (known := self._switcher.history.of_digest(welcome.model_digest)) is not None and known.path:
                 source = source or await self._switcher.open_known(known.ref)
             source = source or await self._open_same_revision(welcome)
-            if wanted is not None and self.is_member:  # the mesh has downloaded this model from the hub already
-                welcome = msgspec.structs.replace(welcome, model_origin="")
             try:
                 source = await model_of_mesh(welcome, source, network, self._settings, nursery)
             except JoinError as error:
@@ -356,7 +354,15 @@ class Arrival:
         # A model has the same names on every node, wherever each has its files from.
         hub_names = ref and ref.hub_name, welcome and welcome.hub_name, source.hub_name, known and known.ref.hub_name
         hub_name = next((name for name in hub_names if isinstance(name, str) and name), "")
-        return dataclasses.replace(source, name=source.name if ref is None else ref.name, hub_name=hub_name)
+        origins = ref and ref.origin, welcome and welcome.model_origin, source.origin, known and known.ref.origin
+        origin = next((name for name in origins if isinstance(name, str) and name), "")
+        if origin and source.store is not None:  # The node may have been away when the download ended.
+            try:
+                await adopt_download(self._settings.state_dir, origin, source.store, lambda: None)
+            except (MeshmoeError, OSError) as error:
+                logger.warning("this node's part of the download is not used: %s", error)
+        name = source.name if ref is None else ref.name
+        return dataclasses.replace(source, name=name, hub_name=hub_name, origin=origin)
 
     async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
         """Open this machine's copy of the commit that the mesh has downloaded, unless it has weights from peers."""

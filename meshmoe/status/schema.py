@@ -13,6 +13,7 @@ from meshmoe.core.token import PREFIX
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.status.kv import KvCacheStatus
+from meshmoe.status.progress import MeshProgress
 from meshmoe.status.usage import KeyUsageStatus
 from meshmoe.status.weights import AgreementStatus as AgreementStatus
 from meshmoe.status.weights import CustodyStatus as CustodyStatus
@@ -247,9 +248,11 @@ class SwitchStatus(msgspec.Struct, kw_only=True):
         stage: ``checking``, ``preparing``, ``draining`` or ``loading`` while it is in progress. Afterwards ``held`` if
             it has succeeded, and ``refused`` or ``reverted`` if the mesh serves the previous model.
         failure: Why it was refused or reverted.
-        done_bytes: Bytes that have been hashed (``checking``), or copied to all nodes together (``preparing``).
+        done_bytes: Bytes that have been hashed (``checking``), or fetched by all nodes together.
         total_bytes: Bytes to hash or to copy.
         waiting_for: The nodes that are not ready yet (``preparing``), or still have requests running (``draining``).
+        is_download: Whether no node has the model yet, so that each downloads a part (``preparing``).
+        progress: How far the nodes are with fetching the weights; None while none is.
     """
 
     model: str
@@ -260,6 +263,8 @@ class SwitchStatus(msgspec.Struct, kw_only=True):
     done_bytes: int = 0
     total_bytes: int = 0
     waiting_for: list[str] = []
+    is_download: bool = False
+    progress: MeshProgress | None = None
 
 
 class LocalModelStatus(msgspec.Struct, kw_only=True):

@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 
 from meshmoe.core.ids import in_words
-from meshmoe.core.units import format_duration, format_rate, format_size, format_time_left
+from meshmoe.core.units import format_duration, format_rate, format_size
+from meshmoe.status.progress import MeshProgress, NodeProgress, mesh_progress
 from meshmoe.status.schema import NodeStatus, PeerStatus, SlowdownStatus
 
 _LOADING_BYTES_MIN = 256 << 20
@@ -50,26 +51,27 @@ def _disk(status: NodeStatus, peer: PeerStatus) -> SlowdownStatus:
     return SlowdownStatus(cause="disk", nodes=[peer.node], text=text)
 
 
+def loading_progress(status: NodeStatus) -> MeshProgress | None:
+    """Return how far the nodes are with loading the shared model. Returns None if none is loading."""
+    present = [peer for peer in status.peers if peer.state in ("alive", "joining") and not peer.disk_problem]
+    return mesh_progress({peer.node: NodeProgress(peer.loading_bytes, peer.loading_bytes_per_s) for peer in present})
+
+
 def _loading(status: NodeStatus, peers: Sequence[PeerStatus]) -> SlowdownStatus | None:
     loading = [peer for peer in peers if peer.loading_bytes and not peer.disk_problem]
-    total_bytes = sum(peer.loading_bytes for peer in loading)
     times_s = [peer.loading_bytes / peer.loading_bytes_per_s for peer in loading if peer.loading_bytes_per_s]
-    if total_bytes < _LOADING_BYTES_MIN and max(times_s, default=0) < _LOADING_S_MIN:
+    progress = loading_progress(status)
+    if progress is None or (progress.left_bytes < _LOADING_BYTES_MIN and max(times_s, default=0) < _LOADING_S_MIN):
         return None
-    notes = []
-    left_s = math.ceil(max(times_s)) if len(times_s) == len(loading) else None
-    if left_s is not None:
-        notes.append(format_time_left(left_s))
+    notes = str(progress)
     if rate := max(_limiting_rate(status, peer) for peer in loading):
-        notes.append(f"limited by a link of {format_rate(rate)}")
+        notes += f", limited by a link of {format_rate(rate)}"
     names = [peer.node for peer in loading]
     what = f"{status.part}s" if all(peer.state == "alive" for peer in loading) else "weights"
-    text = f"slower until {format_size(total_bytes)} of {what} are loaded on {in_words(names)}"
+    text = f"slower until {what} are loaded on {in_words(names)}"
     if status.coverage is not None and status.coverage.covered == status.coverage.total:
-        verb = "is" if len(names) == 1 else "are"
-        text = f"{in_words(names)} {verb} loading another {format_size(total_bytes)} of {what}"
-    ending = f" ({', '.join(notes)})" if notes else ""
-    return SlowdownStatus(cause="loading", nodes=names, text=text + ending, left_s=left_s)
+        text = f"{in_words(names)} {'is' if len(names) == 1 else 'are'} loading more {what}"
+    return SlowdownStatus(cause="loading", nodes=names, text=f"{text} ({notes})", left_s=progress.left_s)
 
 
 def _limiting_rate(status: NodeStatus, peer: PeerStatus) -> float:

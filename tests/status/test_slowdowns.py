@@ -25,10 +25,15 @@ def mesh(**of_b):
     [
         ({}, []),
         ({"loading_bytes": 9 << 20, "loading_bytes_per_s": 9 << 20}, []),
-        ({"loading_bytes": 1 << 30}, ["slower until 1.00 GiB of experts are loaded on b"]),
+        ({"loading_bytes": 1 << 30}, ["slower until experts are loaded on b (1.00 GiB to go, slowest: b)"]),
         (
             {"loading_bytes": 110 << 20, "loading_bytes_per_s": 11 << 20, "state": "joining"},
-            ["slower until 110 MiB of weights are loaded on b (about 10 s left, limited by a link of 100 Mbit/s)"],
+            [
+                (
+                    "slower until weights are loaded on b (110 MiB to go at 11.0 MiB/s, about 10 s left, slowest: b, "
+                    "limited by a link of 100 Mbit/s)"
+                )
+            ],
         ),
         ({"loading_bytes": 1 << 30, "state": "dead"}, []),
         ({"paged_bytes": 1 << 30}, ["1.00 GiB of experts are paged from disk on b, which is slower"]),

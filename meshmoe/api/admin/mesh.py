@@ -44,6 +44,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.library.listing import ModelRow
+from meshmoe.library.recommended import require_hub_name
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.node.local.directory import Selection
@@ -272,6 +273,7 @@ async def forget(request: Request) -> JsonResponse:
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of a listed or earlier model.
 
+    With ``download``, the name is one on the hub, and each node downloads its part of the model.
     Beside a path, ``asked`` is the user's name for it, which chooses the Modelfile of a file in Ollama's store.
     With ``may_sleep``, the model sleeps when it is idle. Otherwise it stays loaded.
     """
@@ -280,6 +282,7 @@ class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
     name: Annotated[str, Meta(max_length=500, pattern=r"^[^\x00]*\Z")] = ""
     force: bool = False
     may_sleep: bool = False
+    download: bool = False
     asked: Annotated[str, Meta(max_length=4096)] = ""
 
 
@@ -309,8 +312,10 @@ async def mesh_model(request: Request) -> ASGIApp:
             f"node {service.settings.node} is away from its mesh: start another member to switch models"
         )
     switcher = service.switcher
-    wanted: Path | ModelRef = Path(body.path)
-    if body.name:
+    wanted: Path | ModelRef | str = Path(body.path)
+    if body.name and body.download:
+        wanted = require_hub_name(body.name)
+    elif body.name:
         if (entry := await registry_of(request).own_entry(body.name)) is not None:
             wanted = entry.path
         elif (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:

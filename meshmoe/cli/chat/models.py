@@ -210,28 +210,28 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
         prompt = f". {otherwise}" if model is None else ""
         raise ConfigError(f"{name} is not downloaded: get it{size} with `meshmoe pull {word}`{where}{prompt}")
     with advising(otherwise):
-        may_switch = offer_download(name, status, socket_path)
-    return _present_model(client, str(wanted), socket_path, is_agreed=may_switch) or str(wanted)
+        shared = offer_download(name, status, socket_path)
+    return shared or _present_model(client, str(wanted), socket_path) or str(wanted)
 
 
-def _present_model(client: Client, name: str, socket_path: Path | None, *, is_agreed: bool = False) -> str | None:
+def _present_model(client: Client, name: str, socket_path: Path | None) -> str | None:
     """Return the API's name for a model that needs no download, or None. Raises as `place_model` and `chosen_model`."""
     listed = None if is_model_path(name) else available_name(client, name)
     if socket_path is None:
         return listed
     if listed is not None:
-        return placed(client, listed, is_agreed=is_agreed)
+        return placed(client, listed)
     is_other_path = os.path.lexists(at_home(name)) and not is_model_path(name)
     if not is_other_path and (path := files_of(name)) is not None:
-        return place_model(socket_path, path, is_agreed=is_agreed) or chosen_model(client, name)
+        return place_model(socket_path, path) or chosen_model(client, name)
     return chosen_model(client, name)
 
 
-def placed(client: Client, name: str, *, is_agreed: bool = False) -> str:
+def placed(client: Client, name: str) -> str:
     """Return the name to request a listed model by, after `place_model`. A script's request is like any client's."""
     if not isinstance(client, NodeClient) or is_default(name) or not can_ask():
         return name
-    return place_model(client.socket_path, name, is_agreed=is_agreed) or name
+    return place_model(client.socket_path, name) or name
 
 
 @contextmanager

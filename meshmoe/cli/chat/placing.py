@@ -41,13 +41,15 @@ def files_of(name: str) -> Path | None:
     return found.path.absolute() if found is not None and found.is_complete and found.place != "peers" else None
 
 
-def ask_place(socket_path: Path, model: str | Path) -> Place | None:
+def ask_place(socket_path: Path, model: str | Path, *, download: bool = False) -> Place | None:
     """Ask the node where a model would run. Returns None if it does not know its mesh yet.
+
+    With ``download``, the node looks the name up on the hub.
 
     Raises:
         MeshmoeError: There is no node or no such model, or its files cannot be used.
     """
-    body = {"path": str(model)} if isinstance(model, Path) else {"model": model}
+    body = {"path": str(model)} if isinstance(model, Path) else {"model": model, "download": download}
     try:
         with NodeClient(socket_path).post("/mesh/place", body) as lines:
             return msgspec.json.decode("".join(lines), type=Place)

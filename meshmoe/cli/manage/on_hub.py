@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.model.files.local"]
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from meshmoe.core.files import cache_dir
-from meshmoe.model.files.local import download_dir
 
 if TYPE_CHECKING:
-    from meshmoe.library.hub.remote import HubModel
     from meshmoe.model.store.source import WeightSource
 
 
@@ -25,20 +19,7 @@ def on_hub(name: str) -> Iterator[WeightSource]:
     Raises:
         CheckpointError: The model does not exist or is not supported, or the hub cannot be reached.
     """
-    from meshmoe.library.hub.parts import fetch_headers
+    from meshmoe.library.hub.parts import HubParts, looked_up
 
-    with looked_up(name) as (model, work):
-        yield fetch_headers(model, work, lambda _: ()).remote
-
-
-@contextmanager
-def looked_up(name: str) -> Iterator[tuple[HubModel, Path]]:
-    """Yield the files of a model on the hub, and a temporary directory for its headers. Raises as `on_hub`."""
-    from meshmoe.library.hub.download import look_up
-
-    cache_dir().mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:
-        model = look_up(name, None, Path(directory))
-        work = download_dir(Path(directory))
-        work.mkdir(exist_ok=True)
-        yield model, work
+    with looked_up(name, cache_dir()) as (model, work):
+        yield HubParts(model, work).weights

@@ -15,7 +15,6 @@ from rich.table import Table
 
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.manage.on_hub import looked_up
 from meshmoe.cli.manage.served import named_or_served, status_if_running
 from meshmoe.cli.options import socket_option
 from meshmoe.core.config import Profile, parse_profile
@@ -155,12 +154,12 @@ def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, M
 
 def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.library.hub.parts import fetch_encoder_summary, fetch_headers
+    from meshmoe.library.hub.parts import HubParts, fetch_encoder_summary, looked_up
 
-    with looked_up(name) as (listed, work):
+    with looked_up(name, cache_dir()) as (listed, work):
         if encoder := fetch_encoder_summary(listed, work):
             return encoder
-        found, needs = _describe_for(fetch_headers(listed, work, lambda _: ()).remote, status)
+        found, needs = _describe_for(HubParts(listed, work).weights, status)
     return msgspec.structs.replace(found, experts_here=0, experts_here_bytes=0, trunk_here=False), needs
 
 

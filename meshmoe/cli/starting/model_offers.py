@@ -20,10 +20,11 @@ import trio
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
-from meshmoe.cli.chat.placing import ask_place
+from meshmoe.cli.chat.placing import ask_place, place_model
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.manage.pull import fetched
+from meshmoe.cli.model import has_peers, switch_on_demand
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -172,8 +173,11 @@ def _confirm(question: str, name: str, *, default: bool) -> None:
         raise ConfigError(f"{name} was not downloaded: `meshmoe pull {system.shell_word(name)}` does that")
 
 
-def offer_download(name: str, status: NodeStatus, socket_path: Path) -> bool:
-    """Ask whether to download a model, and do so. Returns whether the user has also agreed to switch the mesh to it.
+def offer_download(name: str, status: NodeStatus, socket_path: Path) -> str | None:
+    """Ask whether to download a model, and do so. If it needs the mesh, each node downloads its part.
+
+    Returns:
+        The name under which the mesh now shares it, or None if this machine has downloaded it.
 
     Raises:
         MeshmoeError: The user has declined, the model does not fit, or the download has failed.
@@ -182,8 +186,11 @@ def offer_download(name: str, status: NodeStatus, socket_path: Path) -> bool:
     model = recommended_model(name)
     size = _size_on_hub(name, console) if model is None else model.download
     found = None if model is None else ask_place(socket_path, model.name)
+    if model is None and has_peers(status):
+        with console.status(f"looking up {name}"), suppress(MeshmoeError):  # The download reports what is wrong.
+            found = ask_place(socket_path, name, download=True)
     question = f"{name} is not on this machine. Download it ({size})?"
-    if found is not None and found.place == "nowhere":
+    if model is not None and found is not None and found.place == "nowhere":
         raise ConfigError(
             f"{found.text}: add a machine, or download it anyway with `meshmoe pull {name}`; {what_fits(status)}"
         )
@@ -191,8 +198,11 @@ def offer_download(name: str, status: NodeStatus, socket_path: Path) -> bool:
     if found is not None and needs_mesh:
         question = f"{found.text}. Download it ({size}), and switch the mesh to it?"
     _confirm(question, name, default=not needs_mesh)
-    fetched(MODEL_OR_NAME.convert(name, None, None), console, asked=name)
-    return needs_mesh
+    wanted = MODEL_OR_NAME.convert(name, None, None)
+    if needs_mesh and has_peers(status) and isinstance(wanted, str):
+        return switch_on_demand(socket_path, wanted, download=True)
+    fetched(wanted, console, asked=name)
+    return place_model(socket_path, str(name_to_pull(name)), is_agreed=True) if needs_mesh else None
 
 
 def _size_on_hub(name: str, console: Console) -> str:

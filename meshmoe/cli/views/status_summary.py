@@ -300,8 +300,11 @@ def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
         return f"failed, so the mesh is back on {switch.previous}: {switch.failure}"
     if switch.stage == "checking":
         return f"computing its digest{amount}" if switch.done_bytes < switch.total_bytes else "checking that it loads"
-    if switch.stage == "preparing" and switch.done_bytes < switch.total_bytes:
-        return f"copying it to the other nodes{amount}"
+    if switch.progress is not None:
+        what = "each node downloads its part" if switch.is_download else "copying it to the other nodes"
+        return f"{what} ({switch.progress})" if amounts else what
+    if switch.is_download:
+        return "collecting the digests of its parts" if switch.done_bytes else "dividing the download"
     if switch.stage == "preparing":
         return f"preparing on {in_words(switch.waiting_for)}" if switch.waiting_for else "checking that it is complete"
     if switch.stage == "draining" and switch.waiting_for:

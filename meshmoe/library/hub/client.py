@@ -27,6 +27,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -86,6 +87,8 @@ _EARLY_BYTES_MAX = 16 << 20
 
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,19})-(\d{1,19})/(\d+|\*)", re.ASCII)
 
+_CLIENT_VARIABLE = re.compile(r"_proxy\Z|\ASSL_CERT_", re.IGNORECASE)
+
 _SPACE_ADVICE = ": free some space and try again to resume the download, or delete it with `meshmoe rm NAME`"
 
 PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and try again to resume the download"
@@ -96,10 +99,8 @@ _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read 
 class PatientClient(httpx2.Client):
     """An HTTP client that retries after rate limits and temporary failures."""
 
-    def __init__(self, stop: threading.Event) -> None:
-        """Create a client. Setting ``stop`` ends all waiting."""
+    def __init__(self) -> None:
         super().__init__(follow_redirects=True, timeout=_TIMEOUT_S)
-        self._stop = stop
         self._lock = threading.Lock()
         self._closed_until_s = 0.0
 
@@ -107,20 +108,21 @@ class PatientClient(httpx2.Client):
         """Send a request, retrying temporary failures. httpx2's other methods all call this one.
 
         Raises:
-            CheckpointError: ``stop`` was set, or the server never answered.
+            CheckpointError: The event in the request's extension ``stop`` was set, or the server never answered.
         """
         # $HF_HUB_ETAG_TIMEOUT may be years, which overflows the system call that waits for a connection.
         # Other requests of huggingface_hub have no timeout at all, and would wait for a silent proxy forever.
         timeouts = request.extensions["timeout"]
         request.extensions["timeout"] = {**timeouts, "connect": _TIMEOUT_S, "read": timeouts["read"] or _TIMEOUT_S}
+        stop = request.extensions.get("stop") or threading.Event()
         waited_s = 0.0
         tries = 0
         while True:
-            self._wait()
+            self._wait(stop)
             try:
                 answer = super().send(request, **options)
             except httpx2.ReadTimeout:
-                self._wait_longer(request)
+                self._wait_longer(request, stop)
                 continue
             if answer.status_code not in _PASSING:
                 return answer
@@ -133,14 +135,14 @@ class PatientClient(httpx2.Client):
             answer.close()
             self._close_for(pause_s, f"{answer.status_code} {answer.reason_phrase}")
 
-    def _wait_longer(self, request: httpx2.Request) -> None:
+    def _wait_longer(self, request: httpx2.Request, stop: threading.Event) -> None:
         """Double the read timeout of a request that has timed out.
 
         Raises:
             CheckpointError: The timeout has reached its limit.
         """
         waited_s = float(request.extensions["timeout"]["read"])
-        if 2 * waited_s > FIRST_BYTE_S_MAX or self._stop.is_set():
+        if 2 * waited_s > FIRST_BYTE_S_MAX or stop.is_set():
             raise CheckpointError(
                 f"{request.url.host} has not answered for {waited_s / 60:.0f} minutes: try again to resume the download"
             )
@@ -156,14 +158,14 @@ class PatientClient(httpx2.Client):
         if news and pause_s >= 1:
             logger.warning("the hub answered %s: retrying in %.0f s", reason, pause_s)
 
-    def _wait(self) -> None:
+    def _wait(self, stop: threading.Event) -> None:
         while (left_s := self._closed_until_s - time.monotonic()) > 0:
-            if self._stop.wait(left_s):
+            if stop.wait(left_s):
                 raise CheckpointError("stopped: try again to resume the download")
 
 
-def use_patient_client(stop: threading.Event) -> None:
-    """Make huggingface_hub use `PatientClient` in this process. Setting ``stop`` ends all waiting.
+def use_patient_client() -> None:
+    """Make huggingface_hub use `PatientClient` in this process.
 
     Raises:
         ConfigError: The hub's settings in the environment are unusable, or offline mode is on.
@@ -179,7 +181,8 @@ def use_patient_client(stop: threading.Event) -> None:
         if name.lower().endswith("_proxy") and proxy.startswith("socks://"):  # the spelling of desktop settings
             os.environ[name] = proxy.replace("socks", "socks5", 1)
     try:
-        PatientClient(stop).close()
+        variables = [(name, text) for name, text in os.environ.items() if _CLIENT_VARIABLE.search(name)]
+        _install_client(frozenset(variables))
     except (ValueError, ImportError, httpx2.InvalidURL) as error:
         raise ConfigError(
             f"the environment names a proxy that cannot be used ({error}): write $HTTPS_PROXY and $ALL_PROXY like "
@@ -187,7 +190,13 @@ def use_patient_client(stop: threading.Event) -> None:
         ) from None
     constants.HF_HUB_DISABLE_TELEMETRY = True  # telemetry costs a request and reports the software that runs here
     library_log.set_verbosity_error()  # type: ignore[no-untyped-call]  # it warns at every retry
-    set_client_factory(lambda: PatientClient(stop))
+
+
+@lru_cache(maxsize=1)
+def _install_client(_variables: frozenset[tuple[str, str]]) -> None:
+    """Replace the client, only if its settings have changed, because that breaks the requests of other threads."""
+    PatientClient().close()
+    set_client_factory(PatientClient)
 
 
 def _retry_after_s(answer: httpx2.Response) -> float | None:
@@ -270,6 +279,7 @@ class RangeReader:
     Attributes:
         copies: Local files with the content of the hub's, or its beginning. `read_into` uses them where it can.
         listed_bytes: The sizes of files according to the hub's listing. A response that contradicts one is refused.
+        received_bytes: How much `read_into` has got from the hub so far.
     """
 
     def __init__(
@@ -288,6 +298,7 @@ class RangeReader:
         self.commit = commit
         self.copies: dict[str, Path] = {}
         self.listed_bytes: dict[str, int] = {}
+        self.received_bytes = 0
         self._stop = stop or threading.Event()
         self._sources: dict[str, _Source] = {}
         self._lock = threading.Lock()
@@ -324,7 +335,9 @@ class RangeReader:
                     wanted = chunk[: len(out) - done]
                     out[done : done + len(wanted)] = wanted
                     done += len(wanted)
-                    if len(wanted) < len(chunk):
+                    with self._lock:
+                        self.received_bytes += len(wanted)
+                    if len(wanted) < len(chunk) or self._stop.is_set():
                         return
 
         self._persist(file, lambda _: len(out) - done, read)
@@ -399,7 +412,8 @@ class RangeReader:
         is_on_hub = len(hosts) == 1 and file not in self._locations
         headers = build_hf_headers() if is_on_hub else {}  # never send the token to another host
         headers |= {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
-        with get_session().stream("GET", source.location, headers=headers, timeout=_TIMEOUT_S) as answer:
+        options: dict[str, Any] = {"headers": headers, "timeout": _TIMEOUT_S, "extensions": {"stop": self._stop}}
+        with get_session().stream("GET", source.location, **options) as answer:
             answer.raise_for_status()
             reported = answer.headers.get("Content-Range", "")
             sent = range(source.size_bytes) if _is_whole(answer) else _range_of(reported, source.size_bytes)

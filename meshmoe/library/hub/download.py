@@ -103,7 +103,7 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
             user's is in the way.
         ConfigError: The name specifies a different revision.
     """
-    use_patient_client(threading.Event())
+    use_patient_client()
     wanted = parse_hub_name(name) or HubName(name)
     if revision and wanted.revision not in ("", revision):
         raise ConfigError(f"--revision {revision} contradicts the revision in {name}: give only one")

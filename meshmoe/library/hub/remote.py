@@ -5,14 +5,17 @@ Its weight files are stood in for by sparse files that have only their headers, 
 
 from __future__ import annotations
 
+import io
 import os
+import struct
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,21 +26,31 @@ from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.names import HubName
-from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
+from meshmoe.model.formats.tensors import Runs, TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.gguf.header import Header
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
 type ReadRange = Callable[[str, int, memoryview], None]
 """Fills a buffer from a model's file, given the file's name and an offset in bytes."""
 
 HEAD_BYTES = 32 << 20
-"""How much of each GGUF file is downloaded first. That is more than any header, most of which is the vocabulary."""
+"""This is more than the header of any GGUF file, most of which is the vocabulary."""
+
+_FIRST_HEAD_BYTES = 16 << 10
+"""How much of a GGUF file is read first. The amount is then quadrupled until it includes the whole header."""
+
+_REQUEST_BYTES_MAX = 16 << 20
+"""Neighboring ranges are merged into requests of up to this size."""
+
+_GAP_BYTES_MAX = 256
+"""Ranges count as neighbors if only so much padding lies between them."""
 
 _HEADER_BYTES_MAX = 100_000_000
 """The largest safetensors header, which is also the limit of the safetensors library."""
 
 ASKED_MAX = 8
-"""The number of concurrent requests for file sizes and headers."""
+"""The number of concurrent requests for file sizes, headers or ranges."""
 
 _WHOLE_MAX = 2
 """How many whole tensors stay in memory while slices are cut from them. The workers span two layers at most."""
@@ -174,24 +187,43 @@ def write_heads(model: HubModel, directory: Path, read: ReadRange) -> None:
 def _write_head(file: HubFile, path: Path, read: ReadRange) -> None:
     if path.is_file() and path.stat().st_size == file.size_bytes:
         return
-    head_bytes = min(HEAD_BYTES, file.size_bytes)
+    head = bytearray()
+
+    def read_until(size_bytes: int) -> None:
+        more = bytearray(min(size_bytes, file.size_bytes) - len(head))
+        read(file.name, len(head), memoryview(more))
+        head.extend(more)
+
     if file.name.endswith(".safetensors"):
-        length = bytearray(8)
-        if file.size_bytes > len(length):
-            read(file.name, 0, memoryview(length))
-        head_bytes = len(length) + int.from_bytes(length, "little")
-        if not len(length) < head_bytes <= min(file.size_bytes, _HEADER_BYTES_MAX):
+        read_until(8)
+        head_bytes = 8 + int.from_bytes(head, "little")
+        if not 8 < head_bytes <= min(file.size_bytes, _HEADER_BYTES_MAX):
             raise CheckpointError(f"{file.name} on the hub is not a safetensors file")
+        read_until(head_bytes)
     elif file.name in SMALL_FILES:
-        head_bytes = file.size_bytes
-    head = bytearray(head_bytes)
-    read(file.name, 0, memoryview(head))
+        read_until(file.size_bytes)
+    elif file.name.lower().endswith(".gguf"):
+        while len(head) < min(HEAD_BYTES, file.size_bytes) and not _has_gguf_header(head, file.size_bytes):
+            read_until(min(HEAD_BYTES, max(_FIRST_HEAD_BYTES, 4 * len(head))))
+    else:
+        read_until(HEAD_BYTES)
     part = path.with_name(f".{path.name}.part")
     with part.open("wb") as out:
         out.write(head)
         out.flush()
         system.extend(out.fileno(), file.size_bytes)
     system.replace(part, path)
+
+
+def _has_gguf_header(head: bytearray, size_bytes: int) -> bool:
+    """Return whether the start of a GGUF file of this size has a whole header."""
+    with suppress(struct.error, ValueError, KeyError, OverflowError), io.BytesIO(head) as file:
+        header = Header(file, size_bytes)
+        header.metadata(vocabulary=False)
+        for _ in range(header.tensor_count):
+            header.tensor()
+        return file.tell() < len(head)
+    return False
 
 
 def fill_config_tensors(heads: GgufFiles, read: ReadRange) -> None:
@@ -205,6 +237,24 @@ def fill_config_tensors(heads: GgufFiles, read: ReadRange) -> None:
             if content != present:  # a write changes the file's fingerprint, on which resuming depends
                 file.seek(place.begin)
                 file.write(content)
+
+
+class TensorRange(NamedTuple):
+    """Some bytes of a tensor, and the buffer for them."""
+
+    key: str
+    runs: Runs
+    out: memoryview
+
+
+@dataclass
+class _Request:
+    """A range of a file, and the buffers for its parts, each with its offset in the file."""
+
+    file: str
+    begin: int
+    end: int
+    targets: list[tuple[int, memoryview]]
 
 
 class HubTensors(TensorFiles):
@@ -226,6 +276,36 @@ class HubTensors(TensorFiles):
         place = self._places[key]
         if len(out):
             self._reader.read_into(self._names[place.path.name], place.begin + offset_bytes, out)
+
+    def read_ranges(self, ranges: Iterable[TensorRange]) -> None:
+        """Fill many buffers with a few concurrent requests. Raises as `RangeReader.read_into`."""
+        spans = []
+        for key, runs, out in ranges:
+            place = self._places[key]
+            if len(out) > runs.run_bytes:
+                self.read_runs_into(key, runs, 0, out)
+                continue
+            for at in range(0, len(out), _REQUEST_BYTES_MAX):
+                part = out[at : at + _REQUEST_BYTES_MAX]
+                spans.append((self._names[place.path.name], place.begin + runs.begin + at, part))
+        requests: list[_Request] = []
+        for file, begin, out in sorted(spans, key=lambda span: span[:2]):
+            last = requests[-1] if requests else None
+            end = begin + len(out)
+            is_near = last is not None and last.file == file and begin <= last.end + _GAP_BYTES_MAX
+            if last is None or not is_near or end - last.begin > _REQUEST_BYTES_MAX:
+                last = _Request(file, begin, end, [])
+                requests.append(last)
+            last.end = max(last.end, end)
+            last.targets.append((begin, out))
+        with ThreadPoolExecutor(ASKED_MAX, thread_name_prefix="meshmoe-fetch") as pool:
+            list(pool.map(self._request, requests))
+
+    def _request(self, request: _Request) -> None:
+        content = memoryview(bytearray(request.end - request.begin))
+        self._reader.read_into(request.file, request.begin, content)
+        for begin, out in request.targets:
+            out[:] = content[begin - request.begin :][: len(out)]
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
         """Read from a tensor that is sliced by columns. It is downloaded once for all of its slices."""

@@ -9,6 +9,9 @@
       -> reverted    by any node that cannot load the model, or sees that the mesh cannot hold it: all return
       -> held        by any node that sees every expert in some node's memory
 
+A model that no node has is first proposed for download. Each node then gets a part of it from the hub, after which the
+proposer knows its digest, and proposes it as above.
+
 The mesh remembers the models that users have shared. A request for one of them starts a switch too, a *turn*, for which
 the nodes use the weights and the plans that they had before. It waits for a node that has joined since only if the
 others cannot do without it.
@@ -21,7 +24,7 @@ wrong model, and takes the same way from ``loading``.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -40,6 +43,7 @@ from meshmoe.mesh.switching.records import (
     SwitchId,
     SwitchReport,
 )
+from meshmoe.mesh.switching.shares import missing_experts, share_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +84,15 @@ class Propose:
     forced: bool = False
     may_sleep: bool = False
     is_turn: bool = False
+    is_download: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Downloaded:
+    """The nodes have all weights of the download that this node has proposed, which has turned out to be ``model``."""
+
+    switch: SwitchId
+    model: ModelRef
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +178,7 @@ class Wake:
 
 
 type SwitchEvent = (Propose | MakeDefault | Unshare | LedgerReceived | PeersChanged | ModelDropped) | (
-    ModelChosen | Prepared | Failed | Drained | Coverage | Wake
+    ModelChosen | Prepared | Downloaded | Failed | Drained | Coverage | Wake
 )
 
 
@@ -304,10 +317,14 @@ class SwitchMachine:
 
     def _take_in(self, event: SwitchEvent) -> None:
         match event:
-            case Propose(model, previous, wall_ms, forced, may_sleep, is_turn):
+            case Propose(model, previous, wall_ms, forced, may_sleep, is_turn, is_download):
                 number = max(wall_ms, self.ledger.last_id[0] + 1)
                 switch = Switch(number, self._node, model, previous, forced, may_sleep=may_sleep, is_turn=is_turn)
-                self._record(Ledger(proposed=switch))
+                self._record(Ledger(proposed=replace(switch, is_download=is_download)))
+            case Downloaded(download, model):
+                if (proposed := self.ledger.preparing) is not None and proposed.id == download:
+                    number = self.ledger.last_id[0] + 1
+                    self._record(Ledger(proposed=replace(proposed, number=number, model=model, is_download=False)))
             case MakeDefault(shared, wall_ms):
                 self.ledger = self.ledger.with_default((max(wall_ms, self.ledger.last_id[0] + 1), self._node), shared)
             case Unshare(model, wall_ms):
@@ -368,6 +385,8 @@ class SwitchMachine:
         late = [node for node, one in everyone.items() if one is None or not one.ready]
         all_reported = len(reported) == len(everyone)
         obstacle = obstacle_to(proposal.model, reported, forced=proposal.forced) if all_reported else ""
+        if proposal.is_download and all_reported:
+            obstacle = _obstacle_to_download(proposal, reported) or obstacle
         if proposal.is_turn and all_reported and _suffice_with_trunks(proposal, reported):
             late = []
         if self._unfit.has_lasted(True if obstacle else None, now):
@@ -376,13 +395,13 @@ class SwitchMachine:
             self._fail(proposal.id, obstacle or f"no progress for {self._config.stall_s:.0f} s on {', '.join(late)}")
         elif obstacle or not all_reported:
             return
-        elif not late:
+        elif not late and not proposal.is_download:
             previous = self.ledger.model or proposal.previous
             decided = replace(proposal, stage="loading", previous=previous, previous_may_sleep=self.ledger.may_sleep)
             self._record(Ledger(decided))
         elif not self._fetching:
             self._fetching = True
-            capacities = {node: one.capacity_bytes for node, one in reported.items()}
+            capacities = {node: one.space_bytes for node, one in reported.items()}
             out.append(Fetch(share_of(self._node, capacities, proposal.model)))
 
     # -- after the decision --------------------------------------------------------------------------------------------
@@ -435,6 +454,17 @@ def _suffice_with_trunks(proposal: Switch, nodes: Mapping[NodeId, Preparation]) 
     return are_ready and not obstacle_to(proposal.model, equipped, forced=proposal.forced)
 
 
+def _obstacle_to_download(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> str:
+    model = proposal.model
+    if proposal.by not in nodes:
+        return f"{proposal.by} has gone away: repeat the command to resume the download"
+    disks = [model.expert_bytes_total if one.disk_bytes is None else one.disk_bytes for one in nodes.values()]
+    if sum(disks) >= model.expert_bytes_total:
+        return ""
+    lacking_bytes = (model.expert_bytes_total - sum(disks)) * model.expert_file_bytes // model.expert_bytes_total
+    return f"the nodes' disks lack {format_size(lacking_bytes)} for it: free some space, or add a machine"
+
+
 def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced: bool) -> str:
     """Return why some nodes cannot serve a model, or an empty string if nothing speaks against it yet.
 
@@ -452,33 +482,6 @@ def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced:
     if len(by_arithmetic) > 1:
         one, other = list(by_arithmetic.values())[:2]
         return f"{one} and {other} would compute it differently: give them the same --dtype, --decode and release"
-    if all(one.ready for one in nodes.values()) and (missing := model.experts - _count_stored(nodes.values(), model)):
+    if all(one.ready for one in nodes.values()) and (missing := missing_experts(nodes.values(), model).bit_count()):
         return f"{FILES_MISSING} {missing} of its {model.experts} experts"
     return ""
-
-
-def _count_stored(nodes: Iterable[Preparation], model: ModelRef) -> int:
-    """Count the model's experts that at least one of the nodes has on its disk."""
-    bits = 0
-    for one in nodes:
-        bits |= int.from_bytes(one.stored, "little")
-    return (bits & ((1 << model.experts) - 1)).bit_count()
-
-
-def share_of(node: NodeId, capacities: Mapping[NodeId, int], model: ModelRef) -> tuple[int, ...]:
-    """Return the experts that a node fetches ahead: as many as it can hold, following those of the nodes before it.
-
-    The share is the node's first plan for the new model. Like any plan, it leaves space for one more expert if the mesh
-    can afford that.
-    """
-
-    def count_for(size_bytes: int, spare_bytes: int) -> int:
-        if size_bytes >= model.expert_bytes_total:
-            return model.experts
-        return max(0, size_bytes - spare_bytes) * model.experts // model.expert_bytes_total
-
-    counts = {name: count_for(size, model.expert_bytes_max) for name, size in capacities.items()}
-    if sum(counts.values()) < model.experts:
-        counts = {name: count_for(size, 0) for name, size in capacities.items()}
-    begin = min(model.experts - counts[node], sum(count for name, count in counts.items() if name < node))
-    return tuple(range(begin, begin + counts[node]))

@@ -18,8 +18,9 @@ EXPERTS_MAX = 40_000
 """The most experts of a model that a mesh can switch to. A bitmap of them must fit into one gossip entry."""
 
 NAME_CHARS_MAX = 128
+REVISION_CHARS_MAX = 64
 TEXT_CHARS_MAX = 200
-"""The limits on names and on reasons, which keep a ledger within one gossip entry."""
+"""The limits on names, commits and reasons, which keep a ledger within one gossip entry."""
 
 type Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 type Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -46,6 +47,9 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         expert_bytes_max: The memory that its largest expert takes.
         compact_percent: See `ModelNeeds`.
         head_bytes, context, gpus_max: The same.
+        revision: The commit of ``hub_name`` from which nodes may download its experts; empty if there is none.
+        expert_file_bytes: The size of its experts in files.
+        other_file_bytes: The size of its other weights in files.
     """
 
     digest: Digest
@@ -61,6 +65,14 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     head_bytes: ByteCount | None = None
     context: ContextNeeds = ContextNeeds()
     gpus_max: Annotated[int, Meta(ge=0, le=1)] | None = None
+    revision: Annotated[str, Meta(max_length=REVISION_CHARS_MAX)] = ""
+    expert_file_bytes: ByteCount = 0
+    other_file_bytes: ByteCount = 0
+
+    @property
+    def origin(self) -> str:
+        """``owner/name[:tag]@commit``, or an empty string if nodes cannot download it."""
+        return self.revision and f"{self.hub_name}@{self.revision}"
 
     @property
     def needs(self) -> ModelNeeds:
@@ -91,6 +103,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         may_sleep: Whether the model sleeps when it is idle.
         previous_may_sleep: The same for the previous model.
         is_turn: Whether a request has asked for a model that is shared already. No weights move then.
+        is_download: Whether the model's digest is only a stand-in, because the nodes have yet to download its weights.
+            Such a proposal is never decided, but replaced by one of the real model.
     """
 
     number: Generation
@@ -103,6 +117,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     may_sleep: bool = False
     previous_may_sleep: bool = False
     is_turn: bool = False
+    is_download: bool = False
 
     @property
     def id(self) -> SwitchId:
@@ -307,6 +322,9 @@ class Preparation(msgspec.Struct, frozen=True, array_like=True):
         total_bytes: The bytes that it intends to fetch.
         ready: Whether it has fetched its share and checked that the model loads.
         arithmetic: How it would compute the model; empty if it has not loaded the model on trial.
+        bytes_per_s: The recent rate at which it fetches.
+        disk_bytes: How much of the experts its disk can take, counted like ``capacity_bytes``; None for no limit.
+        can_download: Whether it takes a part of the experts that are on no disk; None until ``stored`` is complete.
     """
 
     switch: SwitchId
@@ -317,6 +335,14 @@ class Preparation(msgspec.Struct, frozen=True, array_like=True):
     total_bytes: ByteCount = 0
     ready: bool = False
     arithmetic: Text = ""
+    bytes_per_s: ByteCount = 0
+    disk_bytes: ByteCount | None = None
+    can_download: bool | None = None
+
+    @property
+    def space_bytes(self) -> int:
+        """How much of the experts it can both store and hold."""
+        return self.capacity_bytes if self.disk_bytes is None else min(self.capacity_bytes, self.disk_bytes)
 
 
 class SwitchReport(msgspec.Struct, frozen=True, array_like=True):

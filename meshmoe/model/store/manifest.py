@@ -161,6 +161,12 @@ class Manifest(_Part, frozen=True, dict=True):
         """The digest that identifies the model, as 40 hex digits."""
         return digest_of(self.encode()).hex()
 
+    @cached_property
+    def layout_digest(self) -> bytes:
+        """A digest of how the tensors are divided into units, which does not depend on the weights."""
+        layers = [(layer.module, layer.n_experts, layer.pieces) for layer in self.layers]
+        return digest_of(msgspec.msgpack.encode((self.trunk.tensors, layers)))
+
     @property
     def expert_bytes_total(self) -> int:
         """Size of all routed experts."""

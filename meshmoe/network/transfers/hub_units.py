@@ -7,10 +7,9 @@ With peers on a 50 Mbit/s link and a fast hub, a node had a model of 0.4 GB thre
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.library.hub.download", "meshmoe.library.hub.parts"]
+__lazy_modules__ = ["meshmoe.library.hub.parts"]
 
 import logging
-import shutil
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,8 +18,7 @@ from functools import partial
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.library.hub.download import look_up
-from meshmoe.library.hub.parts import fetch_headers, work_dir
+from meshmoe.library.hub.parts import open_parts
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
@@ -104,13 +102,7 @@ def open_hub_units(origin: str, store: PartialStore) -> HubUnits:
     Raises:
         MeshmoeError: The hub is unreachable or does not have this model.
     """
-    name, _, commit = origin.rpartition("@")
-    work = work_dir(store.directory, commit)
-    work.mkdir(exist_ok=True)
-    try:
-        parts = fetch_headers(look_up(name, commit, work), work, lambda _: ())
-    finally:
-        shutil.rmtree(work, ignore_errors=True)  # open files stay readable
-    if [layer.expert_bytes for layer in parts.remote.layers] != [layer.expert_bytes for layer in store.layers]:
+    parts = open_parts(origin, store.directory)
+    if parts.layout_digest != store.manifest.layout_digest:
         raise CheckpointError(f"{origin} has other experts than the mesh's model")
-    return HubUnits(parts.remote, parts.stop)
+    return HubUnits(parts.weights, threading.Event())

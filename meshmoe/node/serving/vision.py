@@ -23,7 +23,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 
 from meshmoe.chat.images import PreparedImage
-from meshmoe.core.checksums import checked, with_checksum
+from meshmoe.core.checksums import checked, is_intact, with_checksum
 from meshmoe.core.errors import (
     CapacityError,
     CheckpointError,
@@ -44,7 +44,7 @@ from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles
+from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles, file_bytes
 from meshmoe.model.store.encoder_unit import (
     ENCODER,
     EncoderUnit,
@@ -122,14 +122,16 @@ class VisionService:
         self._gpus = gpus
         self.places = places
         self._mmproj: Mmproj | None = None
+        self._was_stored = isinstance(source, Checkpoint) or (source.directory / ENCODER / SINGLE_FILE).exists()
+        self._is_converted = self._was_stored and source.layout.gguf is not None and not isinstance(source, Checkpoint)
+        """Whether a store has a GGUF model's encoder, because this node has begun the mesh's download."""
         try:
             self._mmproj = find_mmproj(source) if isinstance(source, Checkpoint) else None
-            self.unsupported_reason = "" if self._mmproj else unsupported_reason(source)
+            self.unsupported_reason = "" if self._mmproj or self._is_converted else unsupported_reason(source)
         except CheckpointError as error:
             self.unsupported_reason = str(error)
         if not self.unsupported_reason and model.native is None:
             self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
-        self._was_stored = isinstance(source, Checkpoint) or (source.directory / ENCODER / SINGLE_FILE).exists()
         self._encoder: VisionEncoder | None = None
         self._used_s = 0.0
         self._loaded_bytes = 0
@@ -389,6 +391,8 @@ class VisionService:
             if isinstance(self._source, Checkpoint):
                 async with self.holding(await trio.to_thread.run_sync(self._stored_bytes, self._source)):
                     loaded = await trio.to_thread.run_sync(self._load_own, self._source)
+            elif self._is_converted:
+                loaded = await self._load_converted_from_store()
             else:
                 loaded = await self._load_from_store()
             if self._is_closed:
@@ -413,7 +417,16 @@ class VisionService:
         if self._mmproj is None:
             source.verify_encoder()
             return self._load(source.directory, source.files, source.encoder_digest())
-        directory = encoder_directory(self._mmproj, source)
+        return self._load_converted(encoder_directory(self._mmproj, source))
+
+    async def _load_converted_from_store(self) -> VisionEncoder:
+        place = self._source.directory / ENCODER
+        if not await trio.to_thread.run_sync(is_intact, place):
+            raise CheckpointError(f"the vision encoder in {place} is damaged: `meshmoe pull NAME` downloads the model")
+        async with self.holding(await trio.to_thread.run_sync(file_bytes, place / SINGLE_FILE)):
+            return await trio.to_thread.run_sync(self._load_converted, place)
+
+    def _load_converted(self, directory: Path) -> VisionEncoder:
         with closing(TensorFiles(directory)) as files:
             digest = EncoderUnit(processor_files(directory), files, files.tensors).digest
             return self._load(directory, files, digest)

@@ -2,9 +2,9 @@
 
 The stages, which the command and the status show:
 
-- download: This machine downloads the model, unless it or the mesh has it. No other node contacts the hub.
-- ``checking``: The node computes the model's digests, and tries to load it.
+- ``checking``: The node computes the model's digests and tries to load it, or reads its headers on the hub.
 - ``preparing``: If the nodes have enough memory, each copies its share of the model from the others to its disk.
+  If none has the model, each first downloads a part of it: see `downloading`.
 - ``draining``: Running requests finish, for up to 5 minutes. Any that take longer end with a retryable error.
 - ``loading``: Every node frees the old model and loads the new one from its disk.
 - ``held``: The switch is complete.

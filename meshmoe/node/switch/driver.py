@@ -7,8 +7,8 @@ import math
 import shutil
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from meshmoe.core.ids import in_words
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
+from meshmoe.library.hub.staging import download_digest
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody
 from meshmoe.mesh.gossip.roster import switch_reports
@@ -61,11 +62,12 @@ from meshmoe.mesh.table.machine import WAIT_S_MAX
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network
 from meshmoe.node.served_model import MeshModel, RequestGate
-from meshmoe.node.switch.preparing import Candidate, Preparer, can_page, describe, failure, try_model
+from meshmoe.node.switch.preparing import Candidate, Preparer, can_page, describe, describe_on_hub, failure, try_model
 from meshmoe.sharing.weights.closing import close_weights, closed_on_error
 from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
+from meshmoe.status.progress import NodeProgress, mesh_progress
 from meshmoe.status.schema import SwitchStatus
 from meshmoe.transport.base import next_beat
 
@@ -185,6 +187,9 @@ class SwitchDriver:
             return
         self._logged = switch
         logger.log(logging.WARNING if switch.failure else logging.INFO, "%s", _story(switch))
+        is_own = switch.by == self._settings.node and not switch.is_download
+        if is_own and switch.model.origin and self._history.of_digest(switch.model.digest) is None:
+            self._history = self._history.with_model(switch.model)  # If the switch fails, its download is not repeated.
         if ledger.decided is not switch:
             return
         if not switch.is_turn:
@@ -450,12 +455,13 @@ class SwitchDriver:
     # -- for the API ---------------------------------------------------------------------------------------------------
 
     async def use(
-        self, model: Path | ModelRef, *, forced: bool = False, may_sleep: bool = False, asked: str = ""
+        self, model: Path | ModelRef | str, *, forced: bool = False, may_sleep: bool = False, asked: str = ""
     ) -> tuple[str, bool]:
         """Switch the mesh to a model, and wait for the outcome. After the proposal, cancelling only ends the wait.
 
         Args:
-            model: Its files on this machine, or a model that the mesh has served before.
+            model: Its files on this machine, a model that the mesh has served before, or its name on the hub, from
+                which each node downloads its part.
             forced: Whether to skip the check of the mesh's memory.
             may_sleep: Whether the model sleeps when it is idle, and otherwise stays loaded.
             asked: The user's name for those files; see `open_model`.
@@ -467,13 +473,17 @@ class SwitchDriver:
             MeshmoeError: The model cannot be used, or the switch has failed or was overtaken by another.
         """
         self._require_model()
-        ref = await self._check(model, asked) if isinstance(model, Path) else model
+        if isinstance(model, Path):
+            ref = await self._check(model, asked)
+        else:
+            ref = await self._look_up(model) if isinstance(model, str) else model
         previous = self.ledger.model or self._require_model()
         if ref.digest != previous.digest:
             self._require_model()
             if ref.experts > EXPERTS_MAX:
                 raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
-            self.feed(Propose(ref, previous, _wall_ms(), forced, may_sleep))
+            is_download = ref.digest == download_digest(ref.origin)
+            self.feed(Propose(ref, previous, _wall_ms(), forced, may_sleep, is_download=is_download))
             switch = self.ledger.proposed
         else:
             if (pending := self.ledger.preparing) is not None:
@@ -555,19 +565,45 @@ class SwitchDriver:
             raise NotReadyError(f"node {self._settings.node} is {what}")
         return known.ref
 
-    async def _check(self, path: Path, asked: str = "") -> ModelRef:
-        """Open a model, compute its digests and load it on trial."""
+    @contextmanager
+    def _checking_model(self, name: str) -> Iterator[SwitchStatus]:
+        """Show in the status that this node is checking a model, of which there may be one at a time."""
         if self._checking is not None:
             raise RequestError(f"this node is checking {self._checking.model}: try again afterwards", http_status=409)
         previous = self._require_model()
-        checking = SwitchStatus(model=path.name, previous=previous.name, by=self._settings.node, stage="checking")
+        self._checking = SwitchStatus(model=name, previous=previous.name, by=self._settings.node, stage="checking")
+        try:
+            yield self._checking
+        finally:
+            self._checking = None
+
+    async def _look_up(self, name: str) -> ModelRef:
+        """Describe a model on the hub. If this node has the trunk of that commit, the model's digest is known."""
+        with self._checking_model(name):
+            try:
+                ref = await trio.to_thread.run_sync(describe_on_hub, self._settings, name, abandon_on_cancel=True)
+            except MeshmoeError as error:
+                if "$" not in str(error):
+                    raise
+                advice = "The nodes need that when they start; `meshmoe pull NAME` instead downloads all of it here"
+                raise type(error)(f"{error}. {advice}") from None
+            for known in [one.ref for one in self._history.models if one.ref.origin == ref.origin]:
+                if known.digest == self._require_model().digest:
+                    return known
+                if (candidate := await self._find(known)) is not None:
+                    self._candidates[known.digest] = candidate
+                    return known
+        return ref
+
+    async def _check(self, path: Path, asked: str = "") -> ModelRef:
+        """Open a model, compute its digests and load it on trial."""
 
         def progress(_what: str, done_bytes: int, total_bytes: int) -> None:
             checking.done_bytes = done_bytes
             checking.total_bytes = total_bytes
 
-        self._checking = checking
-        try:
+        with self._checking_model(path.name) as checking:
+            previous = self._require_model()
             if (source := self._host.model_source) and source.store is not None and source.path == path:
                 return previous  # this process has the store locked
             source = await open_model(path, self._settings.cache_dir, progress, asked=asked)
@@ -581,8 +617,6 @@ class SwitchDriver:
                 await self.remember(source)
             self._candidates[ref.digest] = Candidate(source, arithmetic)
             return ref
-        finally:
-            self._checking = None
 
     async def _outcome(self, switch_id: SwitchId, model: ModelRef) -> None:
         """Wait until this node serves the model of a switch, or of a later one that has the same model."""
@@ -592,6 +626,8 @@ class SwitchDriver:
             switch = next((one for one in (ledger.decided, ledger.proposed) if one and one.id == switch_id), None)
             switch = switch or ledger.latest
             assert switch is not None
+            if model.digest == download_digest(switch.model.origin):
+                model = switch.model
             if (
                 switch.id != switch_id
                 and switch.is_turn
@@ -613,6 +649,12 @@ class SwitchDriver:
                     return
             await trio.sleep(POLL_S)
 
+    async def until_preparing(self) -> None:
+        """Wait until the nodes prepare for a switch."""
+        while self.ledger.preparing is None:
+            await self._changed.wait()
+            await trio.sleep(POLL_S)  # `run` replaces the event meanwhile
+
     def status(self) -> SwitchStatus | None:
         """Describe the switch that is in progress, or else the last one."""
         switch = self.ledger.loading or self.ledger.latest
@@ -630,8 +672,16 @@ class SwitchDriver:
             status.waiting_for = list(self.machine.busy_nodes())
         elif switch.stage == "preparing":
             everyone = self.machine.preparations()
-            status.done_bytes = sum(one.done_bytes for one in everyone.values() if one is not None)
-            status.total_bytes = sum(one.total_bytes for one in everyone.values() if one is not None)
+            reported = {node: one for node, one in everyone.items() if one is not None}
+            status.is_download = switch.is_download
+            status.done_bytes = sum(one.done_bytes for one in reported.values())
+            status.total_bytes = sum(one.total_bytes for one in reported.values())
+            status.progress = mesh_progress(
+                {
+                    node: NodeProgress(one.total_bytes - one.done_bytes, one.bytes_per_s, one.done_bytes)
+                    for node, one in reported.items()
+                }
+            )
             status.waiting_for = [node for node, one in everyone.items() if one is None or not one.ready]
         return status
 
@@ -646,6 +696,8 @@ def _story(switch: Switch) -> str:
     old = switch.previous.name
     if switch.model == NO_MODEL:
         return f"the mesh no longer shares {old}"
+    if switch.is_download and not switch.failure:
+        return f"{switch.by} asks to share {new}: each node downloads its part"
     if switch.previous == NO_MODEL and switch.stage != "held":
         return (
             f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{switch.stage} {new} on all nodes"

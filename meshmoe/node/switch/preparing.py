@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.library.hub.parts"]
+
 import gc
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -19,20 +22,33 @@ from meshmoe.core.expert_sets import ExpertSet, ExpertSizes
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.library.hub.parts import HubParts, looked_up
+from meshmoe.library.hub.staging import download_digest, staging_store
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
+from meshmoe.library.places import place_for
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
 from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.mesh.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
-from meshmoe.mesh.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
+from meshmoe.mesh.switching.machine import Downloaded, Failed, Prepared, SwitchEvent, SwitchMachine
+from meshmoe.mesh.switching.records import (
+    NAME_CHARS_MAX,
+    REVISION_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    ModelRef,
+    Preparation,
+    Switch,
+)
+from meshmoe.model.files.names import stem_of
 from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
+from meshmoe.node.switch.downloading import Downloader, disk_space_for, weight_bytes_in
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
@@ -45,6 +61,9 @@ logger = logging.getLogger(__name__)
 
 REPORT_S = 0.5
 """The interval between progress reports, and between attempts to get the trunk."""
+
+_RATE_REPORTS = 20
+"""The reported rate is that since so many reports ago."""
 
 _TURN_POLL_S = 0.05
 
@@ -71,20 +90,53 @@ class Candidate:
 def describe(source: ModelSource, loaded: LoadedModel | None = None, needs: ModelNeeds | None = None) -> ModelRef:
     """Describe a model. Unless it is ``loaded`` or its ``needs`` are given, its sizes on disk stand in for them."""
     needs = needs or (stored_needs(source.source) if loaded is None else needs_of_loaded(loaded))
-    return ModelRef(
-        digest=source.manifest.model_digest,
-        name=source.name[:NAME_CHARS_MAX],
-        hub_name=(source.hub_name or source.origin.rpartition("@")[0])[:NAME_CHARS_MAX],
+    ref = _describe(source.source, needs, source.manifest.model_digest, source.name, source.origin)
+    return msgspec.structs.replace(
+        ref,
+        hub_name=ref.hub_name or source.hub_name[:NAME_CHARS_MAX],
         manifest_bytes=len(source.manifest.encode()),
         encoder_digest=source.encoder_digest or None,
+    )
+
+
+def describe_on_hub(settings: NodeSettings, name: str) -> ModelRef:
+    """Describe a model by its headers on the hub, for a download. Blocks.
+
+    Raises:
+        MeshmoeError: The model does not exist or is not supported, or the hub cannot be reached.
+    """
+    with looked_up(name, settings.cache_dir) as (listed, work), closing(HubParts(listed, work)) as parts:
+        weights = parts.weights
+        if problem := template_problem(load_tokenizer(weights.directory)):
+            raise CheckpointError(f"{name}: {problem}: download it with `meshmoe pull NAME`, and correct that")
+        needs = needs_of(weights, settings.weights, settings.dtype)
+        own_name = stem_of(listed.files[0].local) if listed.is_gguf else place_for(name).name
+        ref = _describe(weights, needs, download_digest(listed.origin), own_name, listed.origin)
+    if not ref.origin:
+        raise CheckpointError(f"the name {name} is too long for a mesh: download it with `meshmoe pull NAME` first")
+    return msgspec.structs.replace(ref, other_file_bytes=listed.size_bytes - ref.expert_file_bytes)
+
+
+def _describe(weights: WeightSource, needs: ModelNeeds, digest: str, name: str, origin: str) -> ModelRef:
+    hub_name, _, revision = origin.rpartition("@")
+    is_whole = 0 < len(hub_name) <= NAME_CHARS_MAX and len(revision) <= REVISION_CHARS_MAX
+    return ModelRef(
+        digest=digest,
+        name=name[:NAME_CHARS_MAX],
+        hub_name=hub_name[:NAME_CHARS_MAX],
+        manifest_bytes=0,
+        encoder_digest=None,
         trunk_bytes=needs.trunk_bytes,
-        experts=sum(layer.n_experts for layer in source.source.layers),
+        experts=sum(layer.n_experts for layer in weights.layers),
         expert_bytes_total=needs.expert_bytes,
         expert_bytes_max=needs.expert_bytes_max,
         compact_percent=needs.compact_percent,
         head_bytes=needs.head_bytes,
         context=needs.context,
         gpus_max=needs.gpus_max,
+        revision=revision if is_whole else "",
+        expert_file_bytes=sum(layer.expert_bytes * layer.n_experts for layer in weights.layers),
+        other_file_bytes=weights.trunk_bytes,
     )
 
 
@@ -142,8 +194,12 @@ def _capacity(model: ModelRef, offer: MemoryOffer, peers: Peers) -> int:
     return holdable_bytes(offer, model.needs, offers)
 
 
+def _any_exists(*paths: Path) -> bool:
+    return any(map(Path.exists, paths))
+
+
 class Preparer:
-    """One node's work for one proposal. All weights come from peers, so that the hub sends each byte only once.
+    """One node's work for one proposal. Only weights that are on no node's disk come from the hub.
 
     Attributes:
         candidate: The proposed model on this node; None until it has the trunk.
@@ -178,6 +234,7 @@ class Preparer:
         self._share: Sequence[int] = ()
         self._may_fetch = trio.Event()
         self._done_bytes = 0
+        self._downloader: Downloader | None = None
         self.candidate: Candidate | None = None
         self.leftover: Path | None = None
 
@@ -198,7 +255,8 @@ class Preparer:
             offer: The memory that this node would have for the model. By default, ``worker`` decides that.
         """
         store = await trio.to_thread.run_sync(store_for, self._settings.state_dir, self._switch.model.digest)
-        is_new = not await trio.to_thread.run_sync(store.exists)
+        staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, self._switch.model.origin)
+        is_new = not self._switch.is_download and not await trio.to_thread.run_sync(_any_exists, store, staging)
         try:
             if offer is None:
                 capacity_bytes = capacity_for(self._switch.model, self._settings, worker)
@@ -206,15 +264,26 @@ class Preparer:
                 capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
             if not (in_service or self._switch.forced or self._switch.is_turn):
                 self._require_context(offer or _offer_of(self._settings, worker))
-            self._report(capacity_bytes=capacity_bytes, **self._has(candidate))
+            disk_bytes = None
+            if self._switch.model.origin and not (in_service or (candidate and candidate.source.store is None)):
+                disk_bytes = await trio.to_thread.run_sync(disk_space_for, self._switch.model, self._settings.state_dir)
+            has = self._has(candidate)
+            if self._switch.is_download:
+                has = {"has_trunk": self._switch.by == self._settings.node}
+            self._report(capacity_bytes=capacity_bytes, disk_bytes=disk_bytes, **has)
             await self._may_fetch.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_progress)
+                if self._switch.is_download:
+                    with self._downloading() as downloader:
+                        model = await downloader.download(self._client, self._server)
+                    self._feed(Downloaded(self._switch.id, model))
+                    await trio.sleep_forever()
                 candidate = await self._prepare(candidate, nursery, in_service=in_service)
                 nursery.cancel_scope.cancel()
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
             await trio.sleep_forever()
-        except Exception as group:  # whatever is wrong with the new model, the old one must keep serving
+        except* Exception as group:  # whatever is wrong with the new model, the old one must keep serving
             if is_new and isinstance(cause(group), CapacityError):
                 self.leftover = store
             self._feed(failure(self._switch, self._settings.node, cause(group)))
@@ -231,7 +300,10 @@ class Preparer:
     async def _prepare(self, candidate: Candidate | None, nursery: trio.Nursery, *, in_service: bool) -> Candidate:
         model = self._switch.model
         if candidate is None:
-            self._report(total_bytes=model.trunk_bytes + len(self._share) * model.expert_bytes_total // model.experts)
+            staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model.origin)
+            share_bytes = len(self._share) * (model.expert_file_bytes or model.expert_bytes_total) // model.experts
+            downloaded_bytes = await trio.to_thread.run_sync(weight_bytes_in, staging)
+            self._report(total_bytes=model.trunk_bytes + max(0, share_bytes - downloaded_bytes))
             candidate = Candidate(await self._fetch_trunk(nursery))
             self._done_bytes = candidate.source.source.trunk_bytes
             self._report(**self._has(candidate))
@@ -244,6 +316,9 @@ class Preparer:
             candidate = replace(candidate, arithmetic=arithmetic)
             self._report(**self._has(candidate))
         if candidate.source.store is not None and not in_service:
+            if model.origin:
+                with self._downloading() as downloader:
+                    await downloader.complete(candidate.source.store)
             await self._fetch_experts(candidate.source.store)
         experts = list(candidate.source.source.experts())
         if len(self._share) < len(experts) and not in_service:
@@ -265,11 +340,28 @@ class Preparer:
         self._state = msgspec.structs.replace(self._state, **changes)
         self._feed(Prepared(self._state))
 
+    @contextmanager
+    def _downloading(self) -> Iterator[Downloader]:
+        """Yield a downloader, whose bytes count as progress."""
+        with closing(Downloader(self._settings, self._switch, self._machine, self._report)) as self._downloader:
+            yield self._downloader
+        self._done_bytes += self._downloader.done_bytes
+        self._downloader = None
+
     async def _report_progress(self) -> None:
+        recent = deque[tuple[float, int]](maxlen=_RATE_REPORTS)
         while True:
             await trio.sleep(REPORT_S)
             done_bytes = self._done_bytes + sum(one.done_bytes for one in self._client.transfers.values())
-            self._report(done_bytes=min(done_bytes, self._state.total_bytes))
+            total_bytes = self._state.total_bytes
+            if self._downloader is not None and self._downloader.total_bytes:
+                done_bytes += self._downloader.done_bytes
+                total_bytes = self._done_bytes + self._downloader.total_bytes
+            done_bytes = min(done_bytes, total_bytes)
+            if total_bytes:  # Until then, the bytes of an earlier attempt are not known.
+                recent.append((trio.current_time(), done_bytes))
+            rate = (done_bytes - recent[0][1]) / (recent[-1][0] - recent[0][0]) if len(recent) > 1 else 0
+            self._report(done_bytes=done_bytes, total_bytes=total_bytes, bytes_per_s=max(0, round(rate)))
 
     def _peers_with(self, has: Callable[[Preparation], object]) -> list[NodeId]:
         found = [node for node, one in self._machine.preparations().items() if one is not None and has(one)]

@@ -31,13 +31,13 @@ from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.files.local import is_store
+from meshmoe.model.files.local import is_store, origin_of, read_record
 from meshmoe.model.store.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest, has_manifest
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
+from meshmoe.model.store.unit_names import MANIFEST_NAME, UnitName
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import DeferredFiles, PackedFiles
 from meshmoe.network.network import Network
@@ -143,15 +143,12 @@ async def open_checkpoint(
         manifest = await trio.to_thread.run_sync(checkpoint.provisional_manifest if is_provisional else hashing)
 
     def describe() -> ModelSource:
-        origin = ""
-        with suppress(OSError, ValueError):
-            origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()
         return ModelSource(
             checkpoint,
             manifest,
             model_name(directory),
             whole=True,
-            origin=origin,
+            origin=_origin_of(directory),
             encoder_digest=checkpoint.encoder_digest(cache_dir=cache_dir).hex(),
             path=directory,
             hub_name=cached_repository(Path(checkpoint.origin)),
@@ -161,6 +158,13 @@ async def open_checkpoint(
 
     with closed_on_error(checkpoint):
         return await trio.to_thread.run_sync(describe)
+
+
+def _origin_of(path: Path) -> str:
+    """Return the name and commit of a downloaded checkpoint or GGUF file, unless its directory has other models too."""
+    if path.is_file() and [path.name in files for files in read_record(path.parent).values()] != [True]:
+        return ""
+    return str(origin_of(path.parent if path.is_file() else path) or "")
 
 
 def _places_of(path: Path) -> tuple[Path, Path]:

@@ -9,6 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from typing import Protocol
 
 import trio
 
@@ -17,7 +18,6 @@ from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.model.store.side_unit import SideUnit
-from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import unit_name
@@ -41,6 +41,19 @@ _READER_S = 5.0
 """A peer counts as fetching for this long after a piece, which is longer than it pauses."""
 
 
+class UnitSource(Protocol):
+    """The methods of `WeightSource` that serving needs."""
+
+    def has_unit(self, unit: UnitName) -> bool:
+        """Return whether the whole unit can be read."""
+
+    def unit_bytes(self, unit: UnitName) -> int:
+        """Return its size."""
+
+    def read_verified(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read a range of it."""
+
+
 class Readers:
     """Counts the peers that fetch weights from this node."""
 
@@ -62,12 +75,12 @@ class UnitServer:
         pacer: The node's pacer, which tells whether receivers should yield to this node's decode steps.
     """
 
-    def __init__(self, messenger: Messenger, source: WeightSource | None, pacer: WeightPacer | None = None) -> None:
+    def __init__(self, messenger: Messenger, source: UnitSource | None, pacer: WeightPacer | None = None) -> None:
         """Serve the weights of the shared model in ``source``, if there is one."""
         self._messenger = messenger
         self._shared = source
         self._shared_digest: str | None = None
-        self._offered: dict[str, WeightSource] = {}
+        self._offered: dict[str, UnitSource] = {}
         self._turns = trio.CapacityLimiter(_SERVED_MAX)
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
@@ -77,13 +90,13 @@ class UnitServer:
         self._readers = Readers()
         messenger.on(UnitRequest, self._accept)
 
-    def share(self, digest: str | None, source: WeightSource | None) -> None:
+    def share(self, digest: str | None, source: UnitSource | None) -> None:
         """Serve another shared model from now on, or none."""
         self._shared = source
         self._shared_digest = digest
         self.mtp = None
 
-    def offer(self, digest: str, source: WeightSource) -> None:
+    def offer(self, digest: str, source: UnitSource) -> None:
         """Also serve a model that the mesh is preparing to switch to, or that this node is handing over."""
         self._offered[digest] = source
 
@@ -117,7 +130,7 @@ class UnitServer:
             self._serving[parcel.sender] += 1
             start_unless_closed(self._nursery, self._serve, parcel.sender, request, source, units)
 
-    async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, units: Sequence[UnitName]) -> None:
+    async def _serve(self, peer: NodeId, request: UnitRequest, source: UnitSource, units: Sequence[UnitName]) -> None:
         unit = units[0]
         experts = ExpertSet.of(one.expert_id for one in units if one.kind == "expert")
         try:
@@ -147,13 +160,13 @@ def _units_of(request: UnitRequest) -> list[UnitName]:
     return [first, *(UnitName(first.kind, first.name, first.layer, index) for index in request.more)]
 
 
-def _can_supply(source: WeightSource, units: Sequence[UnitName], request: UnitRequest) -> bool:
+def _can_supply(source: UnitSource, units: Sequence[UnitName], request: UnitRequest) -> bool:
     """Return whether a source has some units, and whether they fit into the requested length if there are several."""
     if not all(map(source.has_unit, units)):
         return False
     return len(units) == 1 or len(units) * source.unit_bytes(units[0]) <= request.length
 
 
-def _read(source: WeightSource, units: Sequence[UnitName], offset_bytes: int, length_bytes: int) -> Frame:
+def _read(source: UnitSource, units: Sequence[UnitName], offset_bytes: int, length_bytes: int) -> Frame:
     pieces = [source.read_verified(unit, offset_bytes, length_bytes) for unit in units]
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)

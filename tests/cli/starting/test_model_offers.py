@@ -1,6 +1,7 @@
 """Short names, and what the commands offer for a model that is not on this machine."""
 
 import io
+import json
 import signal
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from meshmoe.cli.chat.models import is_model_name
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting import model_offers
 from meshmoe.core.system import system
@@ -215,9 +217,11 @@ def test_a_better_model_is_named_once_when_a_machine_joins(served):
     assert suggested(mesh_of(13), already) == ""
 
 
-def join(tmp_path, *flags):
-    socket = str(tmp_path / "m.sock")
-    return Terminal("join", "--name", "a", "--listen", "127.0.0.1:0", "--socket", socket, *flags, MESHMOE_SOCKET=socket)
+def join(tmp_path, *flags, name="a", socket_name="m.sock"):
+    socket = str(tmp_path / socket_name)
+    return Terminal(
+        "join", "--name", name, "--listen", "127.0.0.1:0", "--socket", socket, *flags, MESHMOE_SOCKET=socket
+    )
 
 
 def stop(terminal):
@@ -268,3 +272,34 @@ def test_run_offers_the_download_and_then_chats(hub, tmp_path, request):
     assert switch.end() == 0
     assert Terminal("run", SMALLEST.name, "Hi", "--max-tokens", "2", *socket).end() == 0
     stop(node)
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
+@pytest.mark.parametrize("command", ["run", "model use"])
+def test_one_command_has_each_node_download_its_part(hub, tmp_path, request, monkeypatch, command):
+    hub.name = "org/other"
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    flags = "--no-model", "--no-discovery", "--local-memory", "0", "--capacity", "60%"
+    first = join(tmp_path, *flags)
+    request.addfinalizer(first.process.kill)
+    first.until(b"--peer mm1-")
+    token = json.loads(NodeClient(tmp_path / "m.sock").get("/mesh/status"))["join_command"].split()[-1]
+    second = join(tmp_path, *flags, "--peer", token, name="b", socket_name="b.sock")
+    request.addfinalizer(second.process.kill)
+    second.until(b"--peer mm1-")
+    socket = "--socket", str(tmp_path / "m.sock")
+    hub.pause_s = 0.3
+    if command == "run":
+        asking = Terminal("run", hub.name, "Hi", "--max-tokens", "2", *socket)
+        asking.until(b"and switch the mesh to it?")
+        asking.type(b"y\n")
+    else:
+        asking = Terminal("model", "use", hub.name, *socket)
+    for terminal in (asking, second):
+        terminal.until(b"slowest: ")
+    hub.pause_s = 0.0
+    assert asking.end() == 0, asking.shown
+    assert Terminal("run", hub.name, "Hi", "--max-tokens", "2", *socket).end() == 0
+    assert not list((tmp_path / "data").rglob("*.safetensors"))
+    assert hub.sent_bytes < 1.5 * sum(path.stat().st_size for path in hub.directory.iterdir())

@@ -321,11 +321,11 @@ def test_groups_and_blocked_ports_are_in_the_summary_and_other_reasons_in_the_de
 def test_loading_is_named_with_the_time_left() -> None:
     status = replace(ScriptedService().status(), custody=None)
     status.peers = [replace(status.peers[0], node="den", loading_bytes=3 << 30, loading_bytes_per_s=100 << 20)]
-    assert "slower until 3.00 GiB of experts are loaded on den (about 31 s left)" in summary_of(status)
+    assert "until experts are loaded on den (3.00 GiB to go at 100 MiB/s, about 31 s left)" in summary_of(status)
     assert status.coverage is not None
     status.coverage.covered = status.coverage.total
     assert summary_of(status).startswith(
-        "Mesh healthy: 1 of 1 node up, the whole model is loaded; den is loading another 3.00 GiB of experts"
+        "Mesh healthy: 1 of 1 node up, the whole model is loaded; den is loading more experts (3.00 GiB to go"
     )
 
 

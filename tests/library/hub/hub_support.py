@@ -45,6 +45,7 @@ class Hub:
         former: A name that it had, and is redirected from.
         lists_sizes: Or its list tells names alone, as those of caches do.
         silent_s: Each of the next answers comes so late.
+        pause_s: Every answer comes so late.
         private: Who brings no good key is told that there is nothing; others are sent to another address of this host.
     """
 
@@ -65,6 +66,7 @@ class Hub:
     former: str = ""
     lists_sizes: bool = True
     silent_s: list[float] = field(default_factory=list)
+    pause_s: float = 0.0
     private: bool = False
     stalled: threading.Event = field(default_factory=threading.Event)
     released: threading.Event = field(default_factory=threading.Event)
@@ -122,6 +124,7 @@ def handler_of(hub: Hub) -> type[BaseHTTPRequestHandler]:
             hub.asked.append((self.command, path, span))
             if "Authorization" in self.headers:
                 hub.keys.append((self.headers["Host"], self.headers["Authorization"]))
+            time.sleep(hub.pause_s)
             if hub.silent_s:
                 hub.released.wait(hub.silent_s.pop(0))
             if hub.refusals:

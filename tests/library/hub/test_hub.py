@@ -293,7 +293,7 @@ def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(
         return handle(transport, request)
 
     monkeypatch.setattr(httpx2.HTTPTransport, "handle_request", time_out_twice)
-    with PatientClient(threading.Event()) as client:
+    with PatientClient() as client:
         answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=30)
     assert answer.json()["id"] == REPO
     assert timeouts_s == [30, 60, 120]
@@ -302,13 +302,13 @@ def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(
 def test_a_hub_that_never_answers_is_given_up(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshmoe.library.hub.client.FIRST_BYTE_S_MAX", 0.3)
     hub.silent_s = [60.0, 60.0]
-    with PatientClient(threading.Event()) as client, pytest.raises(CheckpointError, match="has not answered"):
+    with PatientClient() as client, pytest.raises(CheckpointError, match="has not answered"):
         client.get(f"{hub.url}/api/models/{REPO}", timeout=0.1)
 
 
 @pytest.mark.parametrize("timeout_s", [1_500_000_000, None])
 def test_any_timeout_of_the_hubs_library_connects_within_a_bound(hub: Hub, timeout_s: float | None) -> None:
-    with PatientClient(threading.Event()) as client:
+    with PatientClient() as client:
         answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=timeout_s)
     timeouts = answer.request.extensions["timeout"]
     assert (answer.status_code, timeouts["connect"], timeouts["read"]) == (200, 30, timeout_s or 30)

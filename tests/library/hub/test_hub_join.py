@@ -139,7 +139,6 @@ def test_experts_from_the_hub_are_those_of_the_mesh(tmp_path: Path, monkeypatch:
         hub.damaged = "nothing"
         hub.refusals = [(404, "")] * 9
         assert trio.run(units.read, unit, 100, 1000) is None, "and peers are asked"
-    assert not list(store.directory.glob(".hub*"))
 
 
 def test_pieces_are_asked_for_where_they_come_sooner() -> None:

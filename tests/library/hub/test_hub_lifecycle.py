@@ -220,3 +220,11 @@ def test_the_users_config_is_kept_in_a_directory_without_weights(user) -> None:
     one.mine[write(one.root / "to-0/config.json", b"{}")] = b"{}"
     assert "config.json is not meshmoe's download" in one.pull("--to", one.root / "to-0").stderr
     one.check()
+
+
+def test_a_download_has_the_digest_of_the_hubs_files(user) -> None:
+    one = user("safetensors")
+    one.pull(name=REPO)
+    ours, theirs = (one.run("model", "manifest", model).stdout.strip() for model in (REPO, one.hub.directory))
+    assert ours == theirs
+    assert len(ours) == 40

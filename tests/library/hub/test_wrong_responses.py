@@ -88,7 +88,7 @@ def server():
         patch.setattr(client, "PAUSE_S", 0.0)
         patch.setattr(client, "hf_hub_url", lambda *_, **__: f"http://127.0.0.1:{made.server_port}/a.gguf")
         patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-        client.use_patient_client(threading.Event())
+        client.use_patient_client()
         thread = threading.Thread(target=made.serve_forever, args=(0.01,))
         thread.start()
         yield made

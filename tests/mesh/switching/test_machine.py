@@ -23,7 +23,6 @@ from meshmoe.mesh.switching.machine import (
     Propose,
     SwitchMachine,
     Wake,
-    share_of,
 )
 from meshmoe.mesh.switching.records import (
     EXPERTS_MAX,
@@ -35,6 +34,7 @@ from meshmoe.mesh.switching.records import (
     Switch,
     SwitchReport,
 )
+from meshmoe.mesh.switching.shares import share_of
 
 A, B = NodeId("a"), NodeId("b")
 OLD, NEW = (ModelRef(digit * 40, name, "", 1, None, 1, 8, 80, 10) for digit, name in (("0", "old"), ("1", "new")))
@@ -67,6 +67,7 @@ def test_a_refused_proposal_does_not_undo_a_switch_made_elsewhere() -> None:
 def test_the_largest_records_fit_gossip_and_invalid_ones_are_ignored() -> None:
     name, text, size = "\U0001f600" * NAME_CHARS_MAX, "\U0001f600" * TEXT_CHARS_MAX, (1 << 50) - 1
     model = ModelRef("f" * 40, name, name, size, "f" * 40, size, EXPERTS_MAX, size, size)
+    model = msgspec.structs.replace(model, revision="f" * 64, expert_file_bytes=size, other_file_bytes=size)
     decided, proposed = (Switch(1 << 61, "n" * 63, model, model, True, stage, text) for stage in ("held", "refused"))
     preparation = Preparation(decided.id, size, True, b"\xff" * (EXPERTS_MAX // 8), size, size, True, text)
     for key, value in (("ledger", Ledger(decided, proposed)), ("switch", SwitchReport("f" * 40, True, preparation))):

@@ -49,17 +49,22 @@ def part_of(model: Path, directory: Path, half: int | None) -> Path:
     return directory
 
 
-def small_gguf(path: Path, weights: str, layers: int = 2) -> Path:
+def small_gguf(path: Path, weights: str, layers: int = 2, experts: int = 8) -> Path:
     """Write a random model whose matrices are just wide enough for super-blocks."""
     shape = GGUF_SHAPES["qwen3-30b"]
-    settings = {"attention.head_count": 2, "attention.head_count_kv": 1, "expert_count": 8, "expert_used_count": 2}
+    settings = {
+        "attention.head_count": 2,
+        "attention.head_count_kv": 1,
+        "expert_count": experts,
+        "expert_used_count": 2,
+    }
     shape = replace(
         shape,
         vocabulary=512,
         hidden=256,
         settings={**shape.settings, **settings, "expert_feed_forward_length": 256, "context_length": 256},
         attention=_attention(256, 256, 128, 256) | _norms(attn_q_norm=128, attn_k_norm=128),
-        experts=_experts(8, 256, 256) | _norms(attn_norm=256, ffn_norm=256),
+        experts=_experts(experts, 256, 256) | _norms(attn_norm=256, ffn_norm=256),
     )
     return make_random_gguf(path, shape, weights, layers)
 

@@ -17,6 +17,7 @@ from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.membership.events import Farewell
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.records import Preparation, SharedRef, SwitchId
+from meshmoe.mesh.switching.shares import share_of
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import MeshState, ModelKey, ModelsChangedError, Request, SharedModel
 from meshmoe.mesh.table.machine import ModelTable
@@ -386,7 +387,7 @@ class TableNode(SwitchNode):
         digest = self.model.digest
         if self.loaded and not self.is_leaving:
             capacities = {node: self.world.capacities[node] for node, view in self._views.items() if is_serving(view)}
-            share = set(protocol.share_of(self.name, capacities, self.model))
+            share = set(share_of(self.name, capacities, self.model))
             for node in filter(self._reaches, self._views):
                 self.disk.weights[digest] |= share & self.world.disks[node].weights.get(digest, set())
             self._mesh.publish(Holdings.of(0, share & self.disk.weights[digest]))

@@ -15,8 +15,8 @@ from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.switching import EXPERTS, FIRST, SMALL, STEP_S, Disk, SwitchNode, SwitchWorld
 from meshmoe.lab.sim.table.clients import LOCAL_MODELS, STALLED, Client, LocalModel, key_of
 from meshmoe.lab.sim.table.node import TableNode
-from meshmoe.mesh.switching.machine import share_of
 from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.mesh.switching.shares import share_of
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import ModelKey
 from meshmoe.mesh.table.machine import ModelTable

@@ -1,0 +1,186 @@
+"""Real nodes share a model from a local hub, and each downloads only its part."""
+
+from __future__ import annotations
+
+import gc
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.library.hub.parts import HubParts
+from meshmoe.library.hub.staging import Staging
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.store import incoming
+from meshmoe.model.store.partial import SPARE_BYTES
+from meshmoe.node.node import Node
+from meshmoe.node.switch import downloading
+from tests.library.hub.hub_in_process import in_this_process
+from tests.library.hub.hub_support import REPO, Hub, open_hub
+from tests.model.store.stores import small_gguf
+from tests.node.support import GREEDY, READY_TIMEOUT_S, TestMesh, open_test_mesh, written, written_alone
+
+pytestmark = pytest.mark.slow
+
+PROMPT = (5, 90, 17, 44, 201, 8)
+NAME = "Tiny-Q4_0"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return small_gguf(tmp_path_factory.mktemp("hub") / f"{NAME}.gguf", "Q4_0", layers=4, experts=24)
+
+
+@pytest.fixture
+def hub(model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    monkeypatch.setattr(gc, "unfreeze", lambda: None)  # These nodes freeze nothing.
+    monkeypatch.setattr(downloading, "BATCH_BYTES", 1 << 20)
+    with open_hub(model.parent) as made:
+        in_this_process(made, monkeypatch)
+        yield made
+
+
+class Disks:
+    """Gives each node's weights a disk of some size, and records how much of that they have taken."""
+
+    def __init__(self, root: Path, size_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.peak_bytes = Counter[str]()
+        self._root = root
+        self._size_bytes = size_bytes
+        self._real = shutil.disk_usage
+        monkeypatch.setattr(shutil, "disk_usage", self.usage)
+        monkeypatch.setattr(incoming, "disk_usage", self.usage)
+
+    def usage(self, path: Path):
+        real = self._real(path)
+        node = next(iter(Path(path).relative_to(self._root).parts), "") if Path(path).is_relative_to(self._root) else ""
+        if node in ("", "cache"):
+            return real
+        used_bytes = 0
+        for file in (self._root / node / "models").rglob("*"):
+            with suppress(FileNotFoundError):
+                used_bytes += min(file.stat().st_size, 512 * file.stat().st_blocks) if file.is_file() else 0
+        self.peak_bytes[node] = max(self.peak_bytes[node], used_bytes)
+        return real._replace(total=self._size_bytes, free=self._size_bytes + SPARE_BYTES - used_bytes)
+
+
+async def until(condition) -> None:
+    with trio.fail_after(READY_TIMEOUT_S):
+        while not condition():
+            await trio.sleep(0.05)
+
+
+async def start(mesh: TestMesh, names: str, share: float) -> list[Node]:
+    nodes = [await mesh.add(name, None, share, no_model=True) for name in names]
+    await until(lambda: all(len(node.switcher.machine.peers) == len(nodes) - 1 for node in nodes))
+    return nodes
+
+
+async def all_serve(nodes: list[Node], model: Path) -> None:
+    def serves(node: Node) -> bool:
+        if node.worker is None or len(node.network.membership.present()) != len(nodes) - 1:
+            return False
+        return node.status().serving.ready and not node.worker.coverage.lacking()
+
+    await until(lambda: all(map(serves, nodes)))
+    (expected,) = await written_alone(model, [PROMPT], [GREEDY])
+    for node in nodes:
+        assert await written(node, PROMPT, GREEDY) == expected
+
+
+def expert_bytes(model: Path) -> int:
+    return Checkpoint.open(model).manifest().expert_bytes_total
+
+
+def test_disks_that_are_too_small_are_refused_before_the_download(tmp_path, model, hub, monkeypatch) -> None:
+    Disks(tmp_path, model.stat().st_size // 2, monkeypatch)
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, _ = await start(mesh, "ab", 1.0)
+            with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: the nodes' disks lack \d.* free some"):
+                await a.switcher.use(REPO)
+
+    trio.run(main)
+    assert hub.sent_bytes < 100_000
+
+
+def test_the_others_take_the_part_of_a_node_that_stops(tmp_path, model, hub, monkeypatch) -> None:
+    put = Staging.put_experts
+    token = []
+
+    def put_until_stopped(staging: Staging, layer: int, units) -> None:
+        if (tmp_path / "c") in staging._store.parents and staging.digests:
+            trio.from_thread.run_sync(token[0].stop)
+        put(staging, layer, units)
+
+    monkeypatch.setattr(Staging, "put_experts", put_until_stopped)
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, b, c = await start(mesh, "abc", 0.6)
+            token.append(c)
+            await b.switcher.use(REPO)
+            assert c.is_stopping
+            await all_serve([a, b], model)
+
+    trio.run(main)
+
+
+def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model, hub, monkeypatch) -> None:
+    read = HubParts.read_experts
+    batches = []
+    is_down = True
+    may_read = threading.Event()
+
+    def read_some(parts: HubParts, layer: int, indices) -> list[memoryview]:
+        batches.append(layer)
+        if len(batches) > 6 and is_down:
+            raise CheckpointError("the hub is down")
+        assert is_down or may_read.wait(READY_TIMEOUT_S)
+        return read(parts, layer, indices)
+
+    monkeypatch.setattr(HubParts, "read_experts", read_some)
+
+    async def main() -> None:
+        nonlocal is_down
+        async with open_test_mesh(tmp_path) as mesh:
+            nodes = await start(mesh, "ab", 0.6)
+            with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: on ., the hub is down"):
+                await nodes[0].switcher.use(REPO)
+            is_down = False
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(nodes[0].switcher.use, REPO)
+                await until(lambda: (one := nodes[1].switcher.status().progress) is not None and one.done_bytes)
+                status = nodes[1].switcher.status()
+                assert status.is_download
+                assert status.progress.slowest in ("a", "b")
+                may_read.set()
+            await all_serve(nodes, model)
+
+    trio.run(main)
+    assert hub.sent_bytes < 1.1 * model.stat().st_size
+
+
+def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypatch) -> None:
+    read = HubParts.read_experts
+
+    def read_from_other_hub(parts: HubParts, layer: int, indices) -> list[memoryview]:
+        units = read(parts, layer, indices)
+        return [memoryview(bytes(len(unit))) for unit in units] if (tmp_path / "b") in parts._work.parents else units
+
+    monkeypatch.setattr(HubParts, "read_experts", read_from_other_hub)
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, _ = await start(mesh, "ab", 0.6)
+            with pytest.raises(MeshmoeError, match="the hub sends other weights than b has got"):
+                await a.switcher.use(REPO)
+
+    trio.run(main)
