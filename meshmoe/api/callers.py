@@ -39,8 +39,9 @@ class Caller(NamedTuple):
     """The sender of a request.
 
     Attributes:
-        id: Identifies its key on every node and across restarts. It has only lowercase letters, digits and hyphens.
-        name: The key's name, for the status, logs and metrics. A revoked key's name can be given to a new key.
+        id: Identifies its person on every node, across restarts, and after its key has been replaced. It has only
+            lowercase letters, digits and hyphens.
+        name: The key's name, for the status, logs and metrics. A revoked key's name can go to somebody new.
         permission: What it may do.
         revocation: Set when its key is revoked; None if it has no key that can be.
     """

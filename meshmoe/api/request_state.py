@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from starlette.requests import Request
 
@@ -65,6 +65,7 @@ class RequestState:
         meter: Counts it for its key.
         priority: See `meshmoe.engine.generation.Sender`.
         is_transient: Whether it has ``store: false``.
+        service_tier: The tier that serves it, if it has asked for any.
     """
 
     forwarded: RequestHead | None = None
@@ -79,6 +80,7 @@ class RequestState:
     meter: RequestMeter = field(default_factory=lambda: RequestMeter(KeyUsage("")))
     priority: int = 0
     is_transient: bool = False
+    service_tier: Literal["default", "flex"] | None = None
 
 
 def state_of(request: Request) -> RequestState:

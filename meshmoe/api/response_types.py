@@ -194,6 +194,7 @@ class Envelope(msgspec.Struct):
     usage: Usage | UnsetType | None = UNSET
     meshmoe: GenerationReport | UnsetType = UNSET
     prompt_progress: PromptProgress | UnsetType = UNSET
+    service_tier: str | UnsetType = UNSET
 
 
 class GenerationReport(msgspec.Struct, kw_only=True):

@@ -75,11 +75,13 @@ class Dialect(ABC):
         media_type: The content type of a stream.
         route: One of the API's routes, which selects the format of errors.
         dropped: What the model did not get of the input. `respond` sets it.
+        service_tier: The tier that serves the request, if that has asked for any. `respond` sets it too.
     """
 
     media_type = b"text/event-stream; charset=utf-8"
     route = "/v1/completions"
     dropped = DroppedInput()
+    service_tier: str | None = None
 
     def still(self) -> bytes:
         """Return a keep-alive message. An API overrides the default, a comment, which event parsers would drop."""
@@ -133,6 +135,7 @@ async def respond(
     salt_of = caller_of(request).cache_salt
     generations = [replace(one, cache_salt=salt_of(one.cache_salt), **terms) for one in generations]
     dialect.dropped = generations[0].dropped
+    dialect.service_tier = state_of(request).service_tier
     held_tokens = sum(
         len(one.prompt_ids) * (1 + (one.sampling.logprobs or 0)) for one in generations if one.scores_prompt
     )

@@ -6,6 +6,7 @@ Slow imports come after the flags are validated, so that ``--help`` and a misspe
 from __future__ import annotations
 
 __lazy_modules__ = [
+    "meshmoe.api.chats.moving",
     "meshmoe.cli.logs",
     "meshmoe.cli.manage.pull",
     "meshmoe.cli.starting.last_start",

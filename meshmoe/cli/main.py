@@ -70,6 +70,8 @@ _SECTIONS = {
         "expel": _Lazy("meshmoe.cli.node", "expel", "Remove a node from the mesh permanently."),
         "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),
         "disk": _Lazy("meshmoe.cli.manage.disk", "disk", "List or delete everything that meshmoe keeps on disk."),
+        "backup": _Lazy("meshmoe.cli.manage.backup", "backup", "Save the keys, chats, presets and settings in a file."),
+        "restore": _Lazy("meshmoe.cli.manage.backup", "restore", "Restore a backup, on this machine or a new one."),
         "setup": _Lazy("meshmoe.cli.setup", "setup", "Install the systemd unit, shell completions and man page."),
         "plan": _Lazy(
             "meshmoe.cli.plan.commands", "plan", "Predict whether a model fits your machines, and its speed."

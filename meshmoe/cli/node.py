@@ -36,6 +36,7 @@ def leave(socket_path: Path, force: bool = False) -> None:
     """Hand the weights that only this node holds over to other nodes, then stop it."""
     if not force:
         _confirm_loss(socket_path, None, "Leave anyway?")
+    chats = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status")).get("chats", 0)
     console = Console()
     columns = (BarColumn(), TextColumn("{task.description}", markup=False))
     with (
@@ -59,6 +60,9 @@ def leave(socket_path: Path, force: bool = False) -> None:
             raise NoNodeError("the node went away before it had handed everything over")
     _wait_until_stopped(socket_path)
     click.echo("this node has left the mesh")
+    if chats:
+        what = f"the web page's chats ({chats:,}) are only on this machine"
+        click.echo(addressed(f"{what}: before you retire it, save them with `meshmoe backup FILE`"))
 
 
 def _wait_until_stopped(socket_path: Path) -> None:
@@ -78,11 +82,8 @@ def token() -> None:
     A join token is a secret that lets a machine join the mesh with `meshmoe join --peer TOKEN`.
 
     \b
-      meshmoe token new           create a token that is valid for a day
       meshmoe token new --for 2h --label "Ann's laptop"
-      meshmoe token list          list the tokens, without their secrets
-      meshmoe token revoke 1f3a   invalidate one token; members stay
-      meshmoe token rotate        invalidate all tokens; members stay
+      meshmoe token revoke 1f3a
     """
 
 

@@ -7,7 +7,7 @@
   (`meshmoe.state.stored_file`).
 
 **Revoking and deleting work on a full disk.** A state directory has a reserve, a file of `RESERVE_BYTES`. Only
-`with_reserve` gives it up, and it is filled again before anything else is stored there.
+`with_reserve` gives it up, and fills it again at once. What did not fit then is added before chats may grow.
 """
 
 from __future__ import annotations

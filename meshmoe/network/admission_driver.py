@@ -255,21 +255,45 @@ class AdmissionDriver:
 
     # -- API keys -----------------------------------------------------------------------------------------------------
 
-    def keys(self) -> list[KeyStatus]:
-        """Return the mesh's API keys, oldest first."""
-        return [_key_status(record) for record in self.member_list.keys.records]
-
     async def new_key(self, name: str, *, is_admin: bool) -> KeyStatus:
-        """Create an API key. Raises like `KeyTable.create`, and `MeshmoeError` if it cannot be stored."""
-        key, record = self.member_list.keys.create(name, self._membership.node, time.time(), is_admin=is_admin)
+        """Create the API key of a new person. Raises like `KeyTable.create` and `save`."""
+        created = self.member_list.keys.create(name, self._membership.node, time.time(), is_admin=is_admin)
         logger.info("the API key %s is created", name)
-        await self._keys_changed()
-        return _key_status(record, key)
+        return await self._issue(*created)
+
+    async def replace_key(self, name: str) -> KeyStatus:
+        """Give a person a new API key, and revoke the old one. Raises like `KeyTable.renew` and `save`."""
+        created = self.member_list.keys.renew(name, self._membership.node, time.time())
+        logger.info("the API key %s is replaced", name)
+        return await self._issue(*created)
+
+    async def _issue(self, key: str, record: KeyRecord) -> KeyStatus:
+        try:
+            await self._keys_changed()
+        except MeshmoeError as error:  # nobody gets the key, so it must not keep its name taken
+            unused = msgspec.structs.replace(record, is_revoked=True, is_erased=not record.follows)
+            self.member_list.changes += self.member_list.keys.merge([unused])
+            self._changed()
+            revoked = "the old key is revoked, but " if record.follows else ""
+            raise type(error)(f"{revoked}no key was created, because {error.__cause__}") from error
+        return key_status(record, key)
 
     async def revoke_key(self, name: str) -> None:
-        """Revoke an API key. Raises like `KeyTable.revoke`, and `MeshmoeError` if that cannot be stored."""
+        """Revoke an API key. Raises like `KeyTable.revoke` and `save`."""
         self.member_list.keys.revoke(name)
         logger.info("the API key %s is revoked", name)
+        await self._keys_changed()
+
+    async def inherit(self, name: str) -> None:
+        """Pass the chats and the usage of a name's revoked key on. Raises like `KeyTable.inherit` and `save`."""
+        self.member_list.keys.inherit(name)
+        logger.info("the API key %s inherits from the one before it", name)
+        await self._keys_changed()
+
+    async def erase(self, name: str) -> None:
+        """Have all nodes delete the chats and usage of a name's revoked keys; see `KeyTable.erase` and `save`."""
+        self.member_list.keys.erase(name)
+        logger.info("the chats and the usage of the revoked key %s are erased", name)
         await self._keys_changed()
 
     async def _keys_changed(self) -> None:
@@ -393,12 +417,14 @@ class AdmissionDriver:
             self.welcome(peer)
 
 
-def _key_status(record: KeyRecord, key: str | None = None) -> KeyStatus:
+def key_status(record: KeyRecord, key: str | None = None) -> KeyStatus:
+    """Describe a key, without its person's chats."""
     return KeyStatus(
         name=record.name,
         admin=record.is_admin,
         by=record.by,
         created_s=record.created_s,
         revoked=record.is_revoked,
+        erased=record.is_erased,
         key=key,
     )

@@ -24,7 +24,11 @@ _RESUMED_S_MAX = 10.0
 
 
 class KeyDirectory:
-    """The mesh's API keys. A node that has been off accepts none until it has heard which were revoked meanwhile."""
+    """The mesh's API keys. A node that has been off accepts none until it has heard which were revoked meanwhile.
+
+    Attributes:
+        changed: Set, and replaced, when the keys change.
+    """
 
     def __init__(self) -> None:
         self._security: Security | None = None
@@ -34,6 +38,19 @@ class KeyDirectory:
         """When the machine last woke from a suspend, on trio's clock. ``_has_compared`` counts from then."""
         self._beat_s = math.inf
         self._revocations: dict[str, trio.Event] = {}
+        self.changed = trio.Event()
+        self._records: list[KeyRecord] = []
+
+    @property
+    def has_mesh(self) -> bool:
+        """Whether the node belongs to a secured mesh, so that `table` has the keys."""
+        return self._security is not None and self._security.member_list is not None
+
+    @property
+    def table(self) -> KeyTable:
+        """The keys as this node knows them now."""
+        member_list = None if self._security is None else self._security.member_list
+        return KeyTable() if member_list is None else member_list.keys
 
     def follow(self, security: Security | None) -> None:
         """Take the keys from a node's member list. ``security`` is None in an insecure mesh, which has no keys."""
@@ -42,6 +59,7 @@ class KeyDirectory:
             self.note_current()
         else:
             security.on_keys = self.note_current
+            self._note_changes()
 
     async def run(self) -> None:
         """Watch for suspends, until cancelled."""
@@ -54,7 +72,8 @@ class KeyDirectory:
         self._beat()
         self._is_current.set()
         self._has_compared.set()
-        table = self._table()
+        self._note_changes()
+        table = self.table
         for key_id in [key_id for key_id in self._revocations if not table.is_valid(key_id)]:
             self._revocations.pop(key_id).set()
 
@@ -74,7 +93,7 @@ class KeyDirectory:
         if not self._has_compared.is_set():
             with trio.move_on_at(self._resumed_s + _RESUMED_S_MAX):
                 await self._has_compared.wait()
-        record = self._table().find(key)
+        record = self.table.find(key)
         if record is None:
             raise _refusal("the API key is wrong, or is for another mesh")
         if record.is_revoked:
@@ -90,9 +109,11 @@ class KeyDirectory:
                 self._has_compared = trio.Event()
         self._beat_s = now_s
 
-    def _table(self) -> KeyTable:
-        member_list = None if self._security is None else self._security.member_list
-        return KeyTable() if member_list is None else member_list.keys
+    def _note_changes(self) -> None:
+        if (records := self.table.records) != self._records:
+            self._records = records
+            self.changed.set()
+            self.changed = trio.Event()
 
 
 def revoked_error() -> RequestError:

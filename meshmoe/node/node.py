@@ -90,7 +90,7 @@ class Node(MeshModel):
         keys: The mesh's API keys.
         is_open: Set once it listens for other machines; see `open_to_network`.
         is_leaving: Whether it has begun to hand its experts over.
-        usage: What each API key uses of this node.
+        usage: What each person has used of the mesh.
         deleted_chats: The chats whose KV blocks it must not keep.
         network, unit_server: Its connections, and the server of its weights; None until it listens.
         hand_over: Looks after its parts of the shared models that wait for their turn; None until it listens.
@@ -130,8 +130,9 @@ class Node(MeshModel):
         self.reading: list[TransferStatus] = []
         self.security: Security | None = None
         self.keys = KeyDirectory()
-        self.usage = UsageBook()
+        self.usage = UsageBook(settings.node, settings.state_dir, lambda: self.keys.table)
         self.deleted_chats = DeletedChats(settings.state_dir)
+        self.deleted_chats.announce = self.announce
         self._opening = trio.Lock()
         self.is_open = trio.Event()
         if not settings.is_private:
@@ -209,6 +210,7 @@ class Node(MeshModel):
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
             nursery.start_soon(self.keys.run)
+            nursery.start_soon(self.usage.run)
             nursery.start_soon(self.deleted_chats.run)
             nursery.start_soon(self.switcher.run)
             nursery.start_soon(self.shared.run)
@@ -304,7 +306,7 @@ class Node(MeshModel):
             state = "leaving"
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
         announce(network, state, self.model_source, self.worker, api, self.memory.offer())
-        network.gossip.publish(self.usage.news())
+        self.usage.exchange(network)
         exchange_deletions(network, self.deleted_chats)
         self.models.announce()
 

@@ -108,5 +108,7 @@ def status_of(node: _Node) -> NodeStatus:
     if status.model is not None and node.worker is not None and (backend := node.worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
     status.usage = node.usage.of_mesh(node.network)
+    status.usage_since_s = node.usage.since_s
+    status.chats = sum(node.usage.count_chats().values())
     status.slowdowns = find_slowdowns(status)
     return status

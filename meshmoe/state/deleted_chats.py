@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -35,12 +35,14 @@ class DeletedChats:
 
     Attributes:
         tags: The Unix time of each deletion, by tag. It is replaced and never changed, so any thread may read it.
+        announce: Tells the other nodes at once, when a chat of this one is deleted. The node sets it.
     """
 
     def __init__(self, state: Path) -> None:
         self._state = state
         self._directory = state / DELETED_CHATS
         self.tags: dict[bytes, int] = {}
+        self.announce: Callable[[], None] = lambda: None
         self._undone: dict[bytes, int] = {}
         """Those whose file or whose blocks have yet to be dealt with."""
         self._lock = threading.Lock()
@@ -51,6 +53,7 @@ class DeletedChats:
         """Note that chats are being deleted now, and delete their blocks. After a failure, `run` tries again."""
         self.hear((tag, int(time.time())) for tag in tags)
         await self._work()
+        self.announce()
 
     def hear(self, tags: Iterable[tuple[bytes, int]]) -> None:
         """Leave some deletions to `run`, unless they are known or have expired."""

@@ -7,17 +7,20 @@ secret and the member list, with which a node rejoins its mesh without a token.
 from __future__ import annotations
 
 import logging
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from meshmoe.core import durable
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
+from meshmoe.mesh.admission.api_keys import KeyRecord
 from meshmoe.mesh.admission.member_list import (
     STANDING_LABEL,
     AdmissionRecord,
@@ -153,6 +156,32 @@ def has_api_keys(directory: Path) -> bool:
     """Return whether a state directory's mesh has ever had an API key."""
     state = _stored_state(directory)
     return state is not None and bool(state.keys)
+
+
+def api_keys_of(directory: Path) -> list[KeyRecord]:
+    """Return the API keys of a state directory's mesh. Raises `ConfigError` if its member list is unreadable."""
+    state = _state_or_error(directory)
+    return [] if state is None else state.keys
+
+
+def add_api_keys(directory: Path, keys: Sequence[KeyRecord]) -> int:
+    """Merge keys into the mesh of a stopped node, which founds one if it has none. Raises `MeshmoeError`.
+
+    Returns:
+        The number of valid keys that are new to it.
+    """
+    member_list = MemberList(_state_or_error(directory) or MemberListState(new_secret()))
+    new = [key for key in keys if not key.is_revoked and member_list.keys.get(key.id) is None]
+    if member_list.keys.merge(keys):
+        durable.store(directory / MESH_FILE, msgspec.msgpack.encode(member_list.state))
+    return len(new)
+
+
+def _state_or_error(directory: Path) -> MemberListState | None:
+    state = _stored_state(directory)
+    if state is None and os.path.lexists(directory / MESH_FILE):
+        raise ConfigError(f"{directory / MESH_FILE} is damaged or cannot be read: move it away, and try again")
+    return state
 
 
 def has_invited(directory: Path) -> bool:

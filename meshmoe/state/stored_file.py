@@ -20,19 +20,21 @@ logger = logging.getLogger(__name__)
 
 
 class StoredFile:
-    """Keeps a small file in a state directory equal to some state in memory. It may use the reserve.
+    """Keeps a small file in a state directory equal to some state in memory.
 
     Args:
         path: The file.
         encode: Returns its content, or None if it should not exist. It is called on the thread that asks to save.
+        revokes: Whether its changes may revoke something, and so may use the reserve.
 
     Attributes:
         failures: How many writes have failed.
     """
 
-    def __init__(self, path: Path, encode: Callable[[], bytes | None]) -> None:
+    def __init__(self, path: Path, encode: Callable[[], bytes | None], *, revokes: bool = True) -> None:
         self._path = path
         self._encode = encode
+        self._reserve_in = path.parent if revokes else None
         self._lock = threading.Lock()
         self._encoded = 0
         self._written = 0
@@ -91,7 +93,7 @@ class StoredFile:
             if content is None:
                 delete(self._path)
             else:
-                store(self._path, content, reserve_in=self._path.parent)
+                store(self._path, content, reserve_in=self._reserve_in)
             self._written = number
 
     def _not_stored(self, error: MeshmoeError) -> MeshmoeError:

@@ -507,7 +507,9 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
         memory: The division of its memory; None until the model is loaded.
         groups: Tensor parallelism; None until the model is loaded.
-        usage: The running and waiting requests and the tokens of each API key, in the whole mesh.
+        usage: The running and waiting requests and the tokens of each person, in the whole mesh.
+        usage_since_s: The Unix time since which that is counted.
+        chats: The number of the web page's chats that this node keeps. No other node has them.
         slowdowns: Why the mesh is slow; empty if no reason is known.
     """
 
@@ -549,6 +551,8 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     memory: MemoryStatus | None = None
     groups: GroupsStatus | None = None
     usage: list[KeyUsageStatus] = []
+    usage_since_s: int = 0
+    chats: int = 0
     slowdowns: list[SlowdownStatus] = []
     schema: int = _SCHEMA
 

@@ -6,10 +6,11 @@ import msgspec
 
 
 class KeyUsageStatus(msgspec.Struct, kw_only=True):
-    """What an API key uses of all models on all running nodes. Each node counts from its own start.
+    """What a person has used of all models on all nodes, including those that have left.
 
     Attributes:
         name: The key's name, or ``owner`` for the socket, ``api-key`` for ``--api-key-file``, or ``anonymous``.
+            It ends in ``(earlier)`` for those who have had a name before somebody else.
         running: Its requests that are being computed.
         waiting: Its requests that wait for their turn or for their model.
         requests: Its requests that have begun to run.

@@ -68,6 +68,7 @@ CASES = {
     "added_node_planned": ("1 11", {"TOLERANCE": 1e9}),
     "batch_job": ("{tiny} --requests 60", {"WINDOW_S": 0.05, "PAUSE_S": 0.01, "ROUNDS": 1}),
     "chain_model": ("{directory}/model.gguf 8", {}),
+    "chats": ("", {"SIZES": ((2, 400), (20, 4000)), "ROUNDS": 1, "GROWTH_MAX": 1e9}),
     "compact_or_paged": ("{directory} --layers 2", {"WARM": 2, "TOKENS": 2, "DISKS_BYTES_PER_S": (1 << 30,)}),
     "consumer_gpus": ("", {"PUBLISHED": 1}),
     "gossip": ("1", {"RUNS": ((10, 0.0, 2),), "SIZES": (10,)}),

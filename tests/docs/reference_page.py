@@ -47,8 +47,9 @@ class MarkdownFormatter(click.HelpFormatter):
         self.options: list[tuple[str, str]] = []
 
     def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
-        if args not in ("[OPTIONS]", "[OPTIONS] COMMAND [ARGS]..."):  # the heading says that much
-            self.paragraphs.append(fenced(f"{prog} {args}"))
+        arguments = args.removeprefix("[OPTIONS]").strip()
+        if arguments not in ("", "COMMAND [ARGS]..."):  # the heading says the rest
+            self.paragraphs.append(f"Arguments: `{arguments}`")
 
     def write_heading(self, heading: str) -> None:
         if heading not in ("Options", "Commands"):
@@ -148,10 +149,10 @@ def unsupported_fields() -> Iterator[str]:
     yield ", ".join(f"`{name}`" for name in sorted(_REFUSED.keys() - supported)) + "."
     yield "## Ignored request fields"
     yield (
-        "These do not change the output: `user`, `metadata`, `verbosity`, `service_tier`, `prediction`, `include` "
+        "These do not change the output: `user`, `metadata`, `verbosity`, `prediction`, `include` "
         "(except logprobs), `context_management`, `prompt_cache_key`, `prompt_cache_options`, "
         "`prompt_cache_retention`, `safety_identifier`, `access_programs`, `background_options`, `storage_routing`, "
-        "`image` (the options of `/v1/responses`), `cache_prompt`, `priority`, an image's `detail`, and a reasoning "
+        "`image` (the options of `/v1/responses`), `cache_prompt`, an image's `detail`, and a reasoning "
         "budget other than 0."
     )
     yield "## Reasoning switches"

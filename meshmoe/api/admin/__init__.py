@@ -5,7 +5,7 @@
   ``address`` or the ``reason`` why there is none, and ``signatures`` of its URLs if it needs a key, with ``api_key`` if
   this node has the same one.
 - ``/mesh/page``, ``/mesh/session`` and ``/mesh/session/key``: See `meshmoe.api.http.owner`.
-- ``/mesh/keys``: Only on the local socket. See `meshmoe.api.admin.keys`.
+- ``/mesh/keys`` and ``/mesh/state``: Only on the local socket. See `meshmoe.api.admin.keys`.
 - ``POST /mesh/leave``: Does the same as ``meshmoe leave``, even if the client disconnects. It streams lines of
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
 - ``POST /mesh/restart``: Does the same as ``meshmoe restart``, and streams like ``/mesh/leave``.

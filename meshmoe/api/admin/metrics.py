@@ -23,10 +23,10 @@ from starlette.responses import Response
 
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
-from meshmoe.mesh.gossip.usage import KeyUsage
 from meshmoe.node.serving.requests import BUCKETS_S, LatencyMeter, Meters
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.status.schema import NodeStatus
+from meshmoe.status.usage import KeyUsageStatus
 
 
 async def metrics(request: Request) -> Response:
@@ -34,7 +34,7 @@ async def metrics(request: Request) -> Response:
     feed: StatusFeed = request.app.state.feed
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
-    registry.register(_KeyCollector(request.app.state.usage.keys))
+    registry.register(_KeyCollector(request.app.state.usage.of_node()))
     if registry_of(request).host is not None:
         registry.register(_LocalModelCollector(registry_of(request).table))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
@@ -174,7 +174,7 @@ class _NodeCollector(Collector):
 class _KeyCollector(Collector):
     """Collects what each API key uses of this node, so that the metrics of all nodes can be added up."""
 
-    def __init__(self, keys: Sequence[KeyUsage]) -> None:
+    def __init__(self, keys: Sequence[KeyUsageStatus]) -> None:
         self._keys = keys
 
     def collect(self) -> Iterator[Metric]:

@@ -29,7 +29,7 @@ _PAGE_BYTES = 1024
 PADDING = " " * _PAGE_BYTES
 """Precedes each title, and each record of a turn or a file. JSON ignores it."""
 
-_TABLES = """
+TABLES = """
 CREATE TABLE IF NOT EXISTS chats (
     account TEXT, chat TEXT, title TEXT, used_s REAL, revision INTEGER, record BLOB, PRIMARY KEY (account, chat));
 CREATE TABLE IF NOT EXISTS turns (account TEXT, chat TEXT, id INTEGER, record BLOB, PRIMARY KEY (account, chat, id));
@@ -38,7 +38,7 @@ CREATE TABLE IF NOT EXISTS files (account TEXT, chat TEXT, id INTEGER, record BL
 
 _CONVERSION = f"""
 BEGIN IMMEDIATE;
-{_TABLES}
+{TABLES}
 UPDATE chats SET title = '{PADDING}' || title WHERE title NOT LIKE ' %';
 UPDATE turns SET record = CAST('{PADDING}' || record AS BLOB) WHERE substr(record, 1, 1) != x'20';
 UPDATE files SET record = CAST('{PADDING}' || record AS BLOB) WHERE substr(record, 1, 1) != x'20';
@@ -130,11 +130,14 @@ class Database:
                     raise
             return self._with_reserve(partial(self._commit, use, is_cramped=True))
 
-    def tidy(self) -> None:
-        """Remove what has been deleted from the disk. Raises `UnavailableError` if that has to wait."""
+    def tidy(self, *, may_convert: bool = True) -> None:
+        """Remove what has been deleted from the disk. Raises `UnavailableError` if that has to wait.
+
+        A file of an earlier release shrinks only if this ``may_convert`` it, which needs room for two copies.
+        """
         with self._lock:
             self._open()
-            self._with_reserve(self._tidy)
+            self._with_reserve(partial(self._tidy, may_convert=may_convert))
 
     def close(self) -> None:
         """Close the file. The next call opens it again."""
@@ -208,7 +211,7 @@ class Database:
         if added_bytes > 0 and self._free_bytes() < 2 * added_bytes + _STEP_PAGES_MIN * _PAGE_BYTES:
             raise _DiskError(f"the node cannot keep chats in {self.path} (the disk is full): {_MAKE_ROOM}")
 
-    def _tidy(self, *, may_convert: bool = True) -> None:
+    def _tidy(self, *, may_convert: bool) -> None:
         writer = self._writer
         assert writer is not None
         with self._explained():
@@ -243,15 +246,15 @@ class Database:
         try:
             yield
         except DamagedChatError as error:
-            what = f"this chat is damaged in {self.path} ({error}): delete it, and `meshmoe restore` a backup of it"
-            raise UnavailableError(what) from None
+            remedy = "delete it, and get it from a backup with `meshmoe restore FILE`"
+            raise UnavailableError(f"this chat is damaged in {self.path} ({error}): {remedy}") from None
         except (sqlite3.Error, OSError) as error:
             problem = f"the node cannot keep chats in {self.path} ({error})"
             code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_IOERR) & 0xFF
             if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 raise UnavailableError(f"{problem}: close the program that is writing to that file") from None
             if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR):
-                remedy = "`meshmoe backup` what is left, move that file away, and `meshmoe restore` it or an older one"
+                remedy = "save the rest with `meshmoe backup FILE`, move that file away, and run `meshmoe restore FILE`"
                 raise DamagedFileError(f"{problem}: {remedy}") from None
             remedy = _MAKE_ROOM if code == sqlite3.SQLITE_FULL else "make sure that its disk can be written"
             raise _DiskError(f"{problem}: {remedy}") from None
@@ -268,6 +271,11 @@ def connect(path: Path | None) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def is_damage(error: sqlite3.DatabaseError) -> bool:
+    """Return whether an error says that a page is damaged. That must cost only the chats on that page."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CORRUPT
 
 
 def _pragma(connection: sqlite3.Connection, name: str) -> int:

@@ -38,6 +38,9 @@ _READER_WAIT_S = 0.05
 _READER_WAITS = 20
 """A deletion waits so often for readers of the file to end, before it leaves the rest to the background."""
 
+_RETRY_S_MAX = 30.0
+"""The pauses between attempts grow to this, because converting an earlier release's file reads all of it."""
+
 _ERASED_TOGETHER = 32
 """The number of chats that one transaction deletes, when all of an account's are."""
 
@@ -126,8 +129,15 @@ class ChatKeeper:
 
     async def open(self) -> None:
         """Open the file if there is one, so that `counts` is known."""
-        if (path := self._store.database.path) is not None and path.exists():
+        if self._exists():
             await self.read_account("", lambda _: None)
+
+    async def accounts(self) -> list[str]:
+        """List the accounts that have stored anything."""
+        return await trio.to_thread.run_sync(self._store.accounts, limiter=self._readers) if self._exists() else []
+
+    def _exists(self) -> bool:
+        return (path := self._store.database.path) is None or path.exists()
 
     async def read_account[Result](self, account: str, use: Callable[[Account], Result]) -> Result:
         """Call ``use`` with a snapshot of an account, in a thread."""
@@ -188,21 +198,16 @@ class ChatKeeper:
             await answer.is_stored.wait()
 
     async def delete(self, key: ChatKey) -> str:
-        """Delete a chat with its KV blocks, even while it is being answered.
-
-        Returns:
-            A warning if its text is still in the file, from which it is then removed as soon as possible.
-        """
+        """Delete a chat with its KV blocks, even while it is being answered. Returns what `tidy` does."""
         async with self._locked(key):
             await self._delete(key.account, [key.id])
-        return await self._tidy(_READER_WAITS)
+        return await self.tidy()
 
-    async def erase(self, account: str) -> str:
-        """Delete all chats of an account, and its settings. Returns what `delete` does."""
+    async def erase(self, account: str) -> None:
+        """Delete all chats of an account, and its settings. Call `tidy` afterwards."""
         await self._stop_answers(account)
-        for chat_ids in batched(await self.read_account(account, Account.ids), _ERASED_TOGETHER, strict=False):
+        for chat_ids in batched(await self.read_account(account, Account.ids), _ERASED_TOGETHER):
             await self._delete(account, chat_ids)
-        return await self._tidy(_READER_WAITS)
 
     async def adopt(self, account: str, other: str) -> None:
         """Move all chats of the account ``other`` to an account."""
@@ -231,8 +236,12 @@ class ChatKeeper:
             if (answer := self._answers.pop(key, None)) is not None:
                 answer.scope.cancel()
 
-    async def _tidy(self, waits: int = 0) -> str:
-        """Remove what is left of deleted chats, in steps between which others write. Returns a warning, if any."""
+    async def tidy(self, waits: int = _READER_WAITS) -> str:
+        """Remove what is left of deleted chats from the disk, in steps between which others write.
+
+        Returns:
+            A warning if that has to wait, and else nothing.
+        """
         while not self._store.is_tidy:
             try:
                 await trio.to_thread.run_sync(self._store.tidy_step, limiter=self._writer)
@@ -251,13 +260,13 @@ class ChatKeeper:
         while True:
             self._has_written = trio.Event()
             await self._store_ends()
-            problem = await self._tidy()
+            problem = await self.tidy(waits=0)
             failures = failures + 1 if problem else 0
             if failures > 1 and should_log(failures):  # the first is usually one of this node's own readers
                 log.warning("%s", problem)
             if not problem and not self._unsaved:
                 await self._has_written.wait()
-            await trio.sleep(RETRY_S)
+            await trio.sleep(min(RETRY_S * max(1, failures), _RETRY_S_MAX))
 
     async def _store_ends(self) -> None:
         for key in list(self._unsaved):

@@ -6,7 +6,7 @@ as after a join that has failed.
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.api.chats.database"]
+__lazy_modules__ = ["meshmoe.api.chats.database", "meshmoe.state.saved_prompts"]
 
 import errno
 import logging

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.api.callers import OWNER
-from meshmoe.api.chats.database import PADDING, DamagedChatError, DamagedFileError, Database
+from meshmoe.api.chats.database import PADDING, DamagedChatError, DamagedFileError, Database, is_damage
 from meshmoe.api.chats.records import Defaults, FileContent, Head, Turn, choices_of, title_of
 from meshmoe.core.chat_tags import tag_for
 from meshmoe.core.errors import RequestError
@@ -83,6 +83,11 @@ class ChatStore:
             self._deleting |= dict.fromkeys(opened.deleted)
         return result
 
+    def accounts(self) -> list[str]:
+        """List the accounts that have stored anything."""
+        query = "SELECT DISTINCT account FROM chats ORDER BY account"
+        return self.database.read(lambda connection: [account for (account,) in connection.execute(query)])
+
     def tidy_step(self) -> None:
         """Do a part of what is left to do until the store `is_tidy`."""
         with self._lock:
@@ -90,7 +95,7 @@ class ChatStore:
                 self.database.tidy()
                 return
             with suppress(DamagedFileError):  # the rows on other pages can still be deleted
-                self.database.tidy()
+                self.database.tidy(may_convert=False)
             account, chat_id = next(iter(self._deleting))
             self._deleting[account, chat_id] = self._deleting.pop((account, chat_id))  # a damaged one blocks no other
             if self.write(account, partial(Account.purge_step, chat_id=chat_id), deletes=True):
@@ -107,8 +112,7 @@ class ChatStore:
 
 
 def _require_damage(error: sqlite3.DatabaseError) -> None:
-    """Raise an error again, unless it says that a page is damaged. That must cost only the chats on that page."""
-    if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_CORRUPT:
+    if not is_damage(error):
         raise error
 
 

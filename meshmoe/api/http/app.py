@@ -50,6 +50,7 @@ from meshmoe.api.admin.mesh import (
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
 from meshmoe.api.chats.keeper import ChatKeeper
+from meshmoe.api.chats.people import People
 from meshmoe.api.chats.routes import CHAT_ROUTES
 from meshmoe.api.document_text import DocumentBody, extract_text
 from meshmoe.api.embeddings import EmbeddingsBody, RerankBody, embeddings, ollama_embed, ollama_embeddings, rerank
@@ -90,6 +91,7 @@ def build_app(
     *,
     needs_key: bool = False,
     chats: ChatKeeper | None = None,
+    people: People | None = None,
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -103,6 +105,7 @@ def build_app(
         owner: Recognizes the machine's owner.
         needs_key: Whether requests over TCP need one of the mesh's keys, if there is no ``api_key``.
         chats: The web page's chats, which the caller runs.
+        people: Applies the mesh's keys to those chats. The caller runs it too.
     """
     unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
     assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
@@ -119,6 +122,7 @@ def build_app(
     app.state.api_key = api_key
     app.state.owner = owner or OwnerAccess()
     app.state.chats = chats or ChatKeeper(None)
+    app.state.people = people
     app.state.usage = getattr(service, "usage", None) or UsageBook()
     app.state.request_queue = _request_queue(service)
     app.state.vector_queue = VectorQueue()
@@ -395,8 +399,10 @@ _ROUTES = [
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
+    Route("/mesh/state", api_keys.state_directory),
     Route("/mesh/keys", api_keys.keys, methods=["GET", "POST"]),
-    Route("/mesh/keys/{name}", api_keys.one_key, methods=["DELETE"]),
+    Route("/mesh/keys/{name}", api_keys.one_key, methods=["PUT", "DELETE"]),
+    Route("/mesh/keys/{name}/chats", api_keys.revoked_chats, methods=["POST", "DELETE"]),
     Route("/mesh/rotate", rotate, methods=["POST"]),
     Route("/mesh/expel", expel, methods=["POST"]),
     Route("/mesh/forget", forget, methods=["POST"]),

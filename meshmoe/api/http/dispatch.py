@@ -88,9 +88,11 @@ class _ModelRoute:
         state = state_of(request)
         state.is_transient = fields.store is False
         state.priority = max(1, fields.priority or 0) if fields.service_tier == "flex" else fields.priority or 0
+        if fields.service_tier is not None:
+            state.service_tier = "flex" if fields.service_tier == "flex" else "default"
         caller = caller_of(request)
         log_level = logging.INFO if caller.has_named_key else logging.DEBUG
-        metering = request.app.state.usage.request(caller.name, scope["path"], log_level)
+        metering = request.app.state.usage.request(caller.id, caller.name, scope["path"], log_level)
         with registry_of(request).accepted(), metering as state.meter:
             if preamble is None or state.forwarded is not None:
                 await self._answer_in_turn(request, fields, send)

@@ -179,7 +179,8 @@ class Gate:
         if key is None or self._keys is None:
             return None
         record, revocation = await self._keys.find(key)
-        return Caller(record.id, record.name, Permission.ADMINISTER if record.is_admin else Permission.READ, revocation)
+        permission = Permission.ADMINISTER if record.is_admin else Permission.READ
+        return Caller(self._keys.table.person_of(record), record.name, permission, revocation)
 
     def _permission_without_key(self, scope: Scope, headers: Headers, needed: Permission) -> Permission:
         """Return what the address of a client permits. Raises like `_identify`."""

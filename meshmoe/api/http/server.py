@@ -33,6 +33,7 @@ from hypercorn.utils import parse_socket_addr
 from meshmoe.api.admin.fallbacks import announce_api
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.chats.keeper import ChatKeeper
+from meshmoe.api.chats.people import People
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.bursts import BurstPacer
@@ -46,6 +47,7 @@ from meshmoe.core.local_socket import LOOPBACK, find_port, uses_port
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.network.key_directory import KeyDirectory
 from meshmoe.node.node import Node
 from meshmoe.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
@@ -144,6 +146,7 @@ async def serve_api(
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
             nursery.start_soon(server.feed.run)
             nursery.start_soon(owner.run)
+            nursery.start_soon(server.people.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
             try:
                 task_status.started(ApiAddresses(socket_path, http_address))
@@ -179,8 +182,20 @@ class _Server:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
         self.chats = ChatKeeper(None if owner is None else owner.state_dir, getattr(service, "deleted_chats", None))
+        self.people = People(self.chats, getattr(service, "keys", None) or KeyDirectory())
+        if isinstance(service, Node):
+            service.usage.count_chats = lambda: self.chats.counts
         app = build_app(
-            service, self.feed, self.stopping, api_key, origins, networks, owner, needs_key=needs_key, chats=self.chats
+            service,
+            self.feed,
+            self.stopping,
+            api_key,
+            origins,
+            networks,
+            owner,
+            needs_key=needs_key,
+            chats=self.chats,
+            people=self.people,
         )
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()

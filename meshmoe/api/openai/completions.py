@@ -453,4 +453,5 @@ class ChoicesDialect(Dialect):
             choices=choices,  # type: ignore[arg-type]  # one endpoint never mixes them
             usage=usage,
             meshmoe=extension,
+            service_tier=self.service_tier or UNSET,
         )

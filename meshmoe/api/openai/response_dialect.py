@@ -274,6 +274,8 @@ class ResponsesDialect(Dialect):
         }
         same = ("instructions", "max_output_tokens", "reasoning", "temperature", "text", "top_p")
         told |= {name: getattr(body, name) for name in same}
+        if self.service_tier is not None:
+            told["service_tier"] = self.service_tier
         return told if finish is None else {**told, "meshmoe": report([finish.stats], self.dropped)}
 
     def _usage(self, stats: GenerationStats) -> Json:

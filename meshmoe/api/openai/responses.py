@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import msgspec
@@ -23,9 +24,14 @@ from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import respond
+from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 
 type _Json = dict[str, Any]
+
+_LIMIT = 20
+_LIMIT_MAX = 100
+"""The default and the largest size of a page of input items, as at OpenAI."""
 
 
 async def responses(request: Request) -> ASGIApp:
@@ -74,11 +80,14 @@ async def stored_response(request: Request) -> Response:
     if request.method == "DELETE":
         store.drop(name)
         return JsonResponse({"id": name, "object": "response", "deleted": True})
+    if request.query_params.get("stream", "false").lower() not in ("false", "0"):
+        what = "only a background response can be streamed again, and this node has none: leave out `stream`"
+        raise RequestError(what, param="stream", code="unsupported_parameter")
     return Response(store.response(name), media_type="application/json")
 
 
 async def input_items(request: Request) -> JsonResponse:
-    """Answer ``GET /v1/responses/{id}/input_items`` with all items, newest first by default."""
+    """Answer ``GET /v1/responses/{id}/input_items`` with ``limit`` items ``after`` one, newest first by default."""
     store = store_of(request)
     name = request.path_params["id"]
     answered = len(msgspec.json.decode(store.response(name))["output"])
@@ -86,10 +95,22 @@ async def input_items(request: Request) -> JsonResponse:
     items = [
         _listed(item, f"{name.removeprefix('resp_')}{at}") for at, item in enumerate(asked[: len(asked) - answered])
     ]
-    if request.query_params.get("order") != "asc":
+    query = request.query_params
+    if query.get("order", "desc") not in ("asc", "desc"):
+        raise RequestError("order must be asc or desc", param="order", code="invalid_value")
+    if query.get("order") != "asc":
         items.reverse()
-    ends = {"first_id": items[0]["id"], "last_id": items[-1]["id"]} if items else {}
-    return JsonResponse({"object": "list", "data": items, "has_more": False, **ends})
+    limit = query.get("limit", str(_LIMIT))
+    if not re.fullmatch(r"[0-9]{1,3}", limit) or not 1 <= int(limit) <= _LIMIT_MAX:
+        raise RequestError(f"limit must be from 1 to {_LIMIT_MAX}", param="limit", code="invalid_value")
+    if after := query.get("after"):
+        ends_by_id = {item["id"]: at + 1 for at, item in enumerate(items)}
+        if after not in ends_by_id:
+            raise RequestError(f"{after[:80]!r} is no input item of this response", param="after", http_status=404)
+        items = items[ends_by_id[after] :]
+    page = items[: int(limit)]
+    ends = {"first_id": page[0]["id"], "last_id": page[-1]["id"]} if page else {}
+    return JsonResponse({"object": "list", "data": page, "has_more": len(page) < len(items), **ends})
 
 
 def _listed(item: _Json, name: str) -> _Json:

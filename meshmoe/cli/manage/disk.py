@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import click
 
+from meshmoe.api.chats.copying import count_chats
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
@@ -86,7 +87,7 @@ class _Kept(NamedTuple):
 
 @click.command()
 @click.option("--clean", is_flag=True, help="Delete the caches that no running node uses. They are rebuilt on demand.")
-@click.option("--erase", is_flag=True, help="Delete everything, even the keys and settings, as before uninstalling.")
+@click.option("--erase", is_flag=True, help="Delete everything, even chats, keys and settings, as before uninstalling.")
 @click.option("--yes", is_flag=True, help="Erase without asking.")
 @socket_option
 def disk(clean: bool, erase: bool, yes: bool, socket_path: Path | None = None) -> None:
@@ -145,8 +146,9 @@ def _other_files() -> Iterator[_Kept]:
         for prompts in (place / KV_FILES for place in weight_dirs(state)):
             paths = list(prompts.glob(f"{_KV_FOLDER}*"))
             found.append(_Kept(f"cache: long prompts of node {state.name}", prompts, paths, is_cache=True))
-        found.append(_Kept(f"chats of the web page of node {state.name}", state / CHATS_FILE, [state / CHATS_FILE]))
-        others = _children(state, MODELS, KV_FILES, CHATS_FILE)
+        chats = list(state.glob(f"{CHATS_FILE}*"))
+        found.append(_Kept(f"chats of the web page of node {state.name}", state / CHATS_FILE, chats))
+        others = _children(state, MODELS, KV_FILES, *(file.name for file in chats))
         found.append(_Kept(f"keys and membership of node {state.name}", state, others))
     created = created_dir(download_dirs()[-1])
     found.append(_Kept("Modelfiles of created models", created, list(created.glob("*.json*"))))
@@ -189,11 +191,16 @@ def _warn_of_losses() -> None:
     ours = [copy for copy in list_copies() if copy.place in ("fetched", "peers")]
     for loss in dict.fromkeys(filter(None, map(what_depends_on, ours))):
         click.echo(f"warning: {loss}", err=True)
+    for state in filter(_is_state, state_dirs()):
+        with suppress(MeshmoeError):  # unreadable chats are lost already
+            if count := count_chats(state):
+                what = f"the web page's chats ({count:,}) of node {state.name} are only on this machine"
+                click.echo(addressed(f"warning: {what}, unless `meshmoe backup FILE` has saved them"), err=True)
 
 
 def _confirm() -> None:
     if not sys.stdin.isatty():
-        raise ConfigError("--erase deletes all downloads, keys and settings: confirm that with --yes")
+        raise ConfigError("--erase deletes all downloads, chats, keys and settings: confirm that with --yes")
     _show()
     _warn_of_losses()
     click.confirm("Delete all of this? This machine then needs a new token to join its mesh", abort=True)

@@ -15,6 +15,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.views.status_summary import cell, table
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.ids import in_words
 from meshmoe.mesh.admission.status import KeyStatus
 
 
@@ -23,12 +24,6 @@ def key() -> None:
     """Create, list and revoke API keys.
 
     Give each person or program a key. It works on every node of the mesh, and may run models and read the status.
-    `meshmoe status` shows what each key uses.
-
-    \b
-      meshmoe key new anna      print a new key, which cannot be shown again
-      meshmoe key list
-      meshmoe key revoke anna
     """
 
 
@@ -37,12 +32,30 @@ def key() -> None:
 @click.option("--admin", is_flag=True, help="Also let it download, delete and switch models, and stop nodes.")
 @socket_option
 def new(name: str, admin: bool, socket_path: Path) -> None:
-    """Create a key for a person or a program."""
+    """Print a key for a new person or program. It cannot be shown again."""
     with NodeClient(socket_path).post("/mesh/keys", {"name": _printable(name), "admin": admin}) as lines:
         created = msgspec.json.decode("".join(lines), type=KeyStatus)
+    _show(created)
+    if created.earlier_chats:
+        what = f"this key does not get the {_chats(created.earlier_chats)} of the revoked key named {name}"
+        choice = f"`meshmoe key inherit {name}` passes them on, and `meshmoe key erase {name}` deletes them"
+        click.echo(addressed(f"{what}: {choice}"), err=True)
+
+
+@key.command()
+@click.argument("name")
+@socket_option
+def replace(name: str, socket_path: Path) -> None:
+    """Give a person a new key, with the same chats and usage."""
+    with NodeClient(socket_path).post(_path(name), method="PUT") as lines:
+        _show(msgspec.json.decode("".join(lines), type=KeyStatus))
+
+
+def _show(created: KeyStatus) -> None:
     click.echo(created.key)
     if sys.stdout.isatty():
-        click.echo(f"Give this API key to {name}. Nodes store only its hash, so it cannot be shown again.", err=True)
+        what = f"Give this API key to {created.name}. Nodes store only its hash, so it cannot be shown again."
+        click.echo(what, err=True)
 
 
 @key.command("list")
@@ -67,8 +80,50 @@ def list_keys(as_json: bool, socket_path: Path) -> None:
 @socket_option
 def revoke(name: str, socket_path: Path) -> None:
     """Invalidate a key on all nodes, and end its running requests."""
-    NodeClient(socket_path).get(f"/mesh/keys/{quote(_printable(name), safe='')}", "DELETE")
+    chats = msgspec.json.decode(NodeClient(socket_path).get(_path(name), "DELETE"))["chats"]
     click.echo(f"the key of {name} is revoked")
+    if chats:
+        choice = f"`meshmoe key replace {name}` gives them a new key, and `meshmoe key erase {name}` deletes them"
+        click.echo(addressed(f"{name} still has {_chats(chats)}: {choice}"))
+
+
+@key.command()
+@click.argument("name")
+@socket_option
+def inherit(name: str, socket_path: Path) -> None:
+    """Give a key the chats and usage of its name's revoked key."""
+    _change_chats(socket_path, name, "POST")
+    click.echo(f"{name} now has the chats of the revoked key")
+
+
+@key.command()
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Erase without asking.")
+@socket_option
+def erase(name: str, yes: bool, socket_path: Path) -> None:
+    """Delete a revoked key's chats and usage on all nodes. `anonymous` means this node's chats without a key."""
+    is_guests = _printable(name) == "anonymous"
+    what = "this node's chats that belong to no key" if is_guests else f"the chats of the revoked keys named {name}"
+    if not yes:
+        if not sys.stdin.isatty():
+            raise ConfigError(f"this deletes {what} for good: confirm that with --yes")
+        click.confirm(f"Delete {what} for good?", abort=True)
+    _change_chats(socket_path, name, "DELETE")
+    click.echo(f"deleted {what}")
+
+
+def _change_chats(socket_path: Path, name: str, method: str) -> None:
+    with NodeClient(socket_path).post(f"{_path(name)}/chats", method=method) as lines:
+        if warning := msgspec.json.decode("".join(lines)).get("warning"):
+            click.echo(f"warning: {warning}", err=True)
+
+
+def _chats(counts: dict[str, int]) -> str:
+    return in_words([f"{count:,} chat{'' if count == 1 else 's'} on {node}" for node, count in sorted(counts.items())])
+
+
+def _path(name: str) -> str:
+    return f"/mesh/keys/{quote(_printable(name), safe='')}"
 
 
 def _printable(name: str) -> str:
@@ -81,4 +136,7 @@ def _printable(name: str) -> str:
 def _row(record: KeyStatus) -> dict[str, str]:
     access = "administrator" if record.admin else "user"
     day = time.strftime("%Y-%m-%d", time.localtime(record.created_s))
-    return {"NAME": record.name, "ACCESS": "revoked" if record.revoked else access, "CREATED": f"{day} on {record.by}"}
+    if record.revoked:
+        access = "erased" if record.erased else "revoked"
+    chats = ", ".join(f"{count:,} on {node}" for node, count in sorted(record.chats.items()))
+    return {"NAME": record.name, "ACCESS": access, "CREATED": f"{day} on {record.by}", "CHATS": chats}

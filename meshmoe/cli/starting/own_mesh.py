@@ -18,13 +18,14 @@ from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.http.page_address import take_over_address
 from meshmoe.cli.starting.records import ANSWER_FILE, last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
-from meshmoe.core.files import default_socket_path, user_dir, write_whole
-from meshmoe.core.ids import in_words
+from meshmoe.core.files import default_socket_path, path_setting, read_settings, user_dir, write_whole
+from meshmoe.core.ids import in_words, node_id
 from meshmoe.core.system import system
 from meshmoe.mesh.admission.member_list import MemberListState
 from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
-from meshmoe.state.paths import MESH_FILE, ROSTER_FILE, is_running, state_dirs, was_member
+from meshmoe.state.paths import MESH_FILE, ROSTER_FILE, is_running, state_dir, state_dirs, was_member
 from meshmoe.state.security import name_in_mesh
+from meshmoe.state.settings import default_node_name
 
 
 def other_members(state: Path) -> set[str]:
@@ -46,6 +47,13 @@ def state_to_resume(usual: Path, socket_path: Path) -> Path | None:
     """
     last = _last_mesh_instead_of(usual, socket_path)
     return None if last is None or is_running(last) else last
+
+
+def usual_state(socket_path: Path) -> Path:
+    """Return the state directory that the settings choose, or else that of the last start, or else the default."""
+    name = next((setting.value for setting in read_settings() if setting.key == "name"), None)
+    named = path_setting("state") or (state_dir(node_id(str(name))) if name else None)
+    return named or _last_state(socket_path) or state_dir(default_node_name())
 
 
 def _last_mesh_instead_of(other: Path, socket_path: Path) -> Path | None:

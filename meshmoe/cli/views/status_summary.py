@@ -111,7 +111,7 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Speed", _speed(status), ""
         counts = f"{serving.active} running, {serving.queued} queued, {serving.finished} finished"
         yield "Requests", f"{counts}, {serving.failed} failed (on this node)", ""
-    for number, text in enumerate(describe_usage(status.usage)):
+    for number, text in enumerate(describe_usage(status.usage, status.usage_since_s)):
         yield "" if number else "Usage", text, ""
     if (groups := status.groups) is not None:
         if groups.groups:

@@ -38,6 +38,7 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message, NodeName
@@ -287,9 +288,11 @@ class MemberList:
         if news.secret.rank > self.secret.rank and news.secret.epoch <= self.secret.epoch + _EPOCHS_AHEAD_MAX:
             self.adopt(news.secret)
         is_stale = news.secret != self.secret
-        self.changes += self.keys.merge(record for record in news.keys if record.is_revoked or not is_stale)
         if is_stale:
+            revoked = (record for record in news.keys if record.is_revoked)
+            self.changes += self.keys.merge(replace(record, follows="", is_erased=False) for record in revoked)
             raise SecretStaleError
+        self.changes += self.keys.merge(news.keys)
         for record in news.records:
             self.admit(record)
         for note in news.tokens:
@@ -352,7 +355,7 @@ class MemberList:
     def _proved(self, record: AdmissionRecord) -> AdmissionRecord:
         """The same record, proved under the present secret; the same bytes on every node."""
         proof = admission_proof(ticket_of(self.secret, _REPROVED, 0), record.key, record.node)
-        return msgspec.structs.replace(record, token=_REPROVED, expires_s=0, epoch=self.secret.epoch, proof=proof)
+        return replace(record, token=_REPROVED, expires_s=0, epoch=self.secret.epoch, proof=proof)
 
 
 _REPROVED = bytes(8)

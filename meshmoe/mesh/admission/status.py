@@ -36,6 +36,9 @@ class KeyStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
         by: The node on which it was created.
         created_s: Unix time at which it was created.
         revoked: Whether it was revoked.
+        erased: Whether its person's chats and usage were deleted.
+        chats: The number of its person's chats on each node that has any. Only a person's last key has this.
+        earlier_chats: The same for those who have had its name before. Only the reply that creates it has this.
         key: The secret key itself, present only in the reply that creates it.
     """
 
@@ -44,4 +47,7 @@ class KeyStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     by: str
     created_s: int
     revoked: bool
+    erased: bool = False
+    chats: dict[str, int] = {}
+    earlier_chats: dict[str, int] = {}
     key: str | None = None

@@ -18,7 +18,15 @@ OPEN = {"/", "/page/x", "/health", "/mesh/session"}
 CHANGING = {"/api/create", "/api/copy", "/api/delete", "/mesh/model", "/mesh/leave", "/mesh/restart", "/mesh/trace"}
 SOCKET_ONLY = {
     *("/mesh/address", "/mesh/fallbacks", "/mesh/page", "/mesh/rotate", "/mesh/expel", "/mesh/forget"),
-    *("/mesh/tokens", "/mesh/tokens/x", "/mesh/keys", "/mesh/keys/x", "/mesh/files"),
+    *(
+        "/mesh/tokens",
+        "/mesh/tokens/x",
+        "/mesh/keys",
+        "/mesh/keys/x",
+        "/mesh/keys/x/chats",
+        "/mesh/state",
+        "/mesh/files",
+    ),
 }
 """Written down a second time, so that a mistake in the table does not pass for the rule."""
 

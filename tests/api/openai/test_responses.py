@@ -165,6 +165,31 @@ def test_some_tools_are_allowed(client: openai.OpenAI, chatty: Served) -> None:
     assert "other" not in grammar
 
 
+def test_input_items_come_in_pages(client: openai.OpenAI) -> None:
+    answer = client.responses.create(model="chatty", input=[{"role": "user", "content": str(at)} for at in range(23)])
+    assert len(client.responses.input_items.list(answer.id).data) == 20
+    pages = client.responses.input_items.list(answer.id, order="asc", limit=10)
+    assert [len(page.data) for page in pages.iter_pages()] == [10, 10, 3]
+    assert [item.content[0].text for item in pages] == list(map(str, range(23)))
+    with pytest.raises(openai.BadRequestError, match="limit"):
+        client.responses.input_items.list(answer.id, limit=0)
+    with pytest.raises(openai.NotFoundError, match="no input item"):
+        client.responses.input_items.list(answer.id, after="msg_other")
+    with pytest.raises(openai.BadRequestError, match="background"):
+        client.responses.retrieve(answer.id, stream=True)
+
+
+@pytest.mark.parametrize(("asked", "served"), [("flex", "flex"), ("auto", "default"), (None, None)])
+def test_responses_name_their_service_tier(client: openai.OpenAI, asked: Any, served: Any) -> None:
+    chat: Any = {"model": "chatty", "messages": [{"role": "user", "content": "Hi"}], "service_tier": asked}
+    answers = [
+        client.responses.create(model="chatty", input="Cold?", service_tier=asked),
+        client.chat.completions.create(**chat),
+        list(client.chat.completions.create(**chat, stream=True))[-1],
+    ]
+    assert [answer.service_tier for answer in answers] == [served] * 3
+
+
 def test_stored_responses(client: openai.OpenAI) -> None:
     answer = client.responses.create(model="chatty", input="Cold?")
     assert client.responses.retrieve(answer.id) == answer

@@ -12,6 +12,7 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.chat_tags import prefix_for, salt_for, tag_for
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.kvcache import disk as disk_module
@@ -208,6 +209,23 @@ def test_an_older_text_loses_its_end_and_keeps_its_beginning(tmp_path):
     # The 24th file finds no room, so the disk is cleared to nine tenths of the bound: four files go.
     live(tmp_path, IDS[::-1], bytes_max=23 * file_bytes, files=12)
     assert live(tmp_path, IDS)[0][1] >= 8 * BLOCK_TOKENS
+
+
+def test_blocks_that_wait_to_be_saved_when_their_chat_is_deleted_are_not_kept(tmp_path):
+    async def main():
+        disk = KvDisk(tmp_path / "read", "digest published", 1 << 30, tmp_path)
+        (tmp_path / tag_for(1).hex()).touch()
+        async with open_engine(edge()[1], edge_pool(), limits=EngineLimits(kv_disk=disk)) as engine:
+            for number in (1, 2):
+                salt = salt_for(tag_for(number))
+                request = GenerationRequest(prompt_ids=IDS, sampling=SamplingParams(max_tokens=1), cache_salt=salt)
+                async with engine.generate(request) as events:
+                    assert [event async for event in events]
+                await until(lambda: disk.directory.exists())
+            await until(lambda: len(written(disk.directory)) >= BLOCKS)
+
+    trio.run(main)
+    assert {file.name[:12] for file in written(tmp_path / "read")} == {prefix_for(tag_for(2)).hex()}
 
 
 def test_a_transient_request_is_cached_in_memory_only(tmp_path):

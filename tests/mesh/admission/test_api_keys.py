@@ -1,5 +1,7 @@
 """The table of API keys: what it stores, and that its copies converge."""
 
+from contextlib import suppress
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -65,3 +67,40 @@ def test_the_member_list_of_a_release_without_keys_opens():
     secret = new_secret()
     state = msgspec.msgpack.decode(msgspec.msgpack.encode([secret, [], [], [], []]), type=MemberListState)
     assert state == MemberListState(secret)
+
+
+def test_a_replaced_key_keeps_its_person_and_a_new_one_only_if_it_inherits():
+    table = KeyTable()
+    _, first = table.create("anna", "a", 1, is_admin=True)
+    _, second = table.renew("ANNA", "a", 1)
+    assert (table.person_of(second), second.name, second.is_admin) == (first.id, "anna", True)
+    assert not table.is_valid(first.id)
+    table.revoke("anna")
+    _, other = table.create("anna", "a", 1, is_admin=False)
+    _, last = table.renew("anna", "a", 1)
+    assert (table.person_of(last), last.is_admin, table.former_people("anna")) == (other.id, False, [first.id])
+    table.inherit("anna")
+    assert (table.person_of(last), table.former_people("anna")) == (first.id, [])
+    with pytest.raises(RequestError, match="has a valid key"):
+        table.erase("anna")
+
+
+@given(st.lists(st.tuples(st.sampled_from(["create", "renew", "revoke", "inherit", "erase", "merge"]), st.booleans())))
+def test_copies_agree_on_people_and_no_valid_key_belongs_to_an_erased_one(steps):
+    tables = [KeyTable(), KeyTable()]
+    for action, at in steps:
+        table = tables[at]
+        with suppress(RequestError):
+            if action == "merge":
+                table.merge(tables[not at].records)
+            elif action == "create":
+                table.create("anna", "a", 1, is_admin=False)
+            elif action == "renew":
+                table.renew("anna", "a", 1)
+            else:
+                getattr(table, action)("anna")
+    tables[0].merge(tables[1].records)
+    tables[1].merge(tables[0].records)
+    assert tables[0].records == tables[1].records
+    for record in tables[0].records:
+        assert record.is_revoked or not tables[0].get(tables[0].person_of(record)).is_erased

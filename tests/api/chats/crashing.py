@@ -1,0 +1,230 @@
+"""``python -m tests.api.chats.crashing SCENARIO FAULT DIRECTORY``, with ``faults.c`` preloaded: fail each write.
+
+A child process makes some changes, of which one write fails, and notes which were acknowledged. Then the stores are
+opened as at a node's start. Every acknowledged change must be there, and every other one whole or absent.
+"""
+
+import ctypes
+import logging
+import mmap
+import os
+import shutil
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from meshmoe.api.chats import keeper as keeper_module
+from meshmoe.api.chats.keeper import ChatKeeper, ChatKey
+from meshmoe.api.chats.moving import move_chats
+from meshmoe.api.chats.store import ChatStore
+from meshmoe.api.http.owner import OwnerAccess
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.cli.settings import command as settings
+from meshmoe.core import durable
+from meshmoe.core.chat_tags import prefix_for
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.files import forget_settings
+from meshmoe.library.created import CreatedModel, find_created
+from meshmoe.library.creating import delete_created, save_created
+from meshmoe.mesh.admission.member_list import TokenNote
+from meshmoe.state.deleted_chats import DeletedChats
+from meshmoe.state.security import Security
+from tests.api.chats.support import files_with, imported, put, texts_of, unpack_earlier_state
+
+FAULTS = {"none": 0, "full": 1, "io_error": 2, "kill": 3}
+
+_WRITES_MAX = 10_000
+
+NEW = ["new text " * 100, "more"]
+DOOMED = ["doomed text " * 100, "doomed too"]
+
+
+class Change(NamedTuple):
+    """``make`` returns False if it has warned. ``is_made`` fails if the change is neither whole nor absent."""
+
+    make: Callable[[Path], object]
+    is_made: Callable[[Path], bool]
+
+
+def opened(state):
+    """Return the store after the work that a node does at its start."""
+    store = ChatStore(state)
+    store.database.tidy()
+    while not store.is_tidy:
+        store.tidy_step()
+    return store
+
+
+def has_chat(state, chat_id, texts):
+    store = opened(state)
+    with closing(store.database):
+        assert texts_of(store, "one") == ["owner?", "Why?"], "an untouched chat has changed"
+        found = texts_of(store, chat_id)
+    assert found in ([], texts), "a chat is stored in part"
+    return bool(found)
+
+
+def with_keeper(state, use):
+    async def main():
+        keeper = ChatKeeper(state, DeletedChats(state))
+        return await use(keeper)
+
+    return trio.run(main)
+
+
+def add_chat(state):
+    with_keeper(state, lambda keeper: keeper.with_chat(ChatKey("owner", "new"), imported(*NEW)))
+
+
+def is_deleted(state):
+    if has_chat(state, "doomed", DOOMED):
+        return False
+    assert not files_with(state, b"doomed t"), "a deleted chat is still on disk"
+    return True
+
+
+def has_no_blocks(state):
+    async def start_node():
+        deleted = DeletedChats(state)
+        deleted.hear(deleted._read())
+        await deleted.add([])
+
+    trio.run(start_node)
+    return not list(state.rglob("*.block"))
+
+
+def delete_blocks(state):
+    async def main():
+        deleted = DeletedChats(state)
+        await deleted.add([b"abcd"])
+        return not deleted._undone
+
+    return trio.run(main)
+
+
+def changing_members(change):
+    def make(state):
+        security = Security("desk", state)
+        change(security.member_list)
+        security.file.save_now()
+
+    return make
+
+
+def members(state):
+    return Security("desk", state).member_list
+
+
+def is_valid(state, name):
+    return any(record.name == name and not record.is_revoked for record in members(state).keys.records)
+
+
+def setting(key):
+    forget_settings()
+    return settings.stored_value(key)
+
+
+def preset(name):
+    return CreatedModel(Modelfile(name=name), "source", "", 1, 1)
+
+
+def has_moved(state):
+    move_chats(state, state.with_name("renamed"))  # the next start
+    assert len(list(state.parent.rglob("chats.sqlite"))) == 1, "chats are duplicated"
+    return has_chat(state.with_name("renamed"), "doomed", DOOMED)
+
+
+TOKEN = TokenNote(bytes(range(8)), 1, 1, 0, "desk", revoked=True)
+
+SCENARIOS = {
+    "chats": [
+        Change(add_chat, lambda state: has_chat(state, "new", NEW)),
+        Change(lambda state: with_keeper(state, lambda keeper: keeper.delete(ChatKey("owner", "doomed"))), is_deleted),
+    ],
+    "conversion": [Change(add_chat, lambda state: has_chat(state, "new", NEW))],
+    "moving": [Change(lambda state: move_chats(state, state.with_name("renamed")), has_moved)],
+    "files": [
+        Change(changing_members(lambda known: known.keys.revoke("anna")), lambda state: not is_valid(state, "anna")),
+        Change(
+            changing_members(lambda known: known.keys.create("dora", "desk", 1, is_admin=False)),
+            lambda state: is_valid(state, "dora"),
+        ),
+        Change(changing_members(lambda known: known.note_token(TOKEN)), lambda state: TOKEN in members(state).tokens),
+        Change(lambda state: OwnerAccess(state).revoke(), lambda state: not OwnerAccess(state).has_browsers),
+        Change(lambda _: settings._replace("threads", "threads = 2"), lambda _: setting("threads") == "2"),
+        Change(lambda _: settings._replace("http", None), lambda _: setting("http") is None),
+        Change(
+            lambda state: save_created(state / "models", preset("new:latest")),
+            lambda state: find_created(state / "models", "new:latest") is not None,
+        ),
+        Change(
+            lambda state: delete_created(state / "models", "old:latest"),
+            lambda state: find_created(state / "models", "old:latest") is None,
+        ),
+        Change(delete_blocks, has_no_blocks),
+    ],
+}
+
+
+def prepare(state, scenario):
+    unpack_earlier_state(state)
+    state.with_name("renamed").mkdir()
+    if scenario != "conversion":
+        store = opened(state)
+        with closing(store.database):
+            put(store, "doomed", *DOOMED)
+    with (state / "page-keys").open("a") as file:
+        file.write(f"{'ab' * 32} 20000 owner\n")
+    (state / "settings.toml").write_text('http = "127.0.0.1:1"\n')
+    save_created(state / "models", preset("old:latest"))
+    if scenario == "files":
+        durable.store(state / "read" / ("0" * 24) / f"{prefix_for(b'abcd').hex()}00.1.block", b"")
+
+
+def make_changes(changes, state, acknowledged):
+    for number, change in enumerate(changes):
+        with suppress(MeshmoeError):  # anything else would be a traceback for the user
+            acknowledged[number] = change.make(state) is not False
+
+
+def main(scenario, fault, directory):
+    """Returns the number of writes that were failed."""
+    logging.disable()
+    durable.RESERVE_BYTES = 1024
+    keeper_module._READER_WAIT_S = 0.0
+    library = ctypes.CDLL(None)
+    changes = SCENARIOS[scenario]
+    prepare(directory / "before" / "desk", scenario)
+    state = directory / "case" / "desk"
+    os.environ["MESHMOE_SETTINGS"] = str(state / "settings.toml")
+    for at in range(_WRITES_MAX):
+        shutil.rmtree(state.parent, ignore_errors=True)
+        shutil.copytree(directory / "before", state.parent)
+        with mmap.mmap(-1, len(changes) + 1) as notes:
+            if not (child := os.fork()):
+                try:
+                    library.arm(FAULTS[fault], at)
+                    make_changes(changes, state, notes)
+                    notes[-1] = library.calls_so_far() <= at
+                except BaseException:
+                    traceback.print_exc()
+                    os._exit(1)
+                os._exit(0)
+            status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+            *acknowledged, is_past_the_end = notes[:]
+        assert status == 0 or (fault, status) == ("kill", -9), f"write {at} ends in an unexpected error"
+        for number, change in enumerate(changes):
+            assert change.is_made(state) or not acknowledged[number], f"write {at} loses change {number}"
+        if is_past_the_end:
+            assert all(acknowledged)
+            return at
+    raise AssertionError("the changes never end")
+
+
+if __name__ == "__main__":
+    sys.stdout.write(str(main(sys.argv[1], sys.argv[2], Path(sys.argv[3]))))
