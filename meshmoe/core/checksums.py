@@ -12,9 +12,10 @@ import shutil
 import tempfile
 import threading
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 from weakref import WeakValueDictionary
 
 from xxhash import xxh3_128
@@ -39,15 +40,19 @@ _ZEROS = bytes(16)
 """BLAKE2b's default salt and personalization."""
 
 
+@cache
+def _sodium() -> Any:
+    import_module("nacl.bindings")  # initializes libsodium, which then picks the fastest code for this CPU
+    return import_module("nacl._sodium")  # PyNaCl's own wrapper takes only `bytes`, which would need a copy
+
+
 class Blake2b:
     """Computes the digests of ``hashlib.blake2b``, twice as fast with libsodium's SIMD code. It releases the GIL."""
 
     def __init__(self, digest_size: int) -> None:
-        import_module("nacl.bindings")  # initializes libsodium, which then picks the fastest code for this CPU
-        sodium = import_module("nacl._sodium")  # PyNaCl's own wrapper takes only `bytes`, which would need a copy
         self.digest_size = digest_size
-        self._ffi = sodium.ffi
-        self._lib = sodium.lib
+        self._ffi = _sodium().ffi
+        self._lib = _sodium().lib
         self._state_bytes = self._lib.crypto_generichash_statebytes()
         self._memory = self._ffi.new("char[]", self._state_bytes + _STATE_ALIGNMENT_BYTES)
         self._state = self._memory + -int(self._ffi.cast("uintptr_t", self._memory)) % _STATE_ALIGNMENT_BYTES

@@ -34,7 +34,7 @@ from meshmoe.engine.backends.transformers.model import CacheTraits, Transformers
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.model.config_file import load_config
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
-from meshmoe.model.formats.tensors import scratch_buffer
+from meshmoe.model.formats.tensors import aligned_buffer, scratch_buffer
 from meshmoe.model.layout import MoeLayer
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
@@ -234,11 +234,17 @@ class LoadedModel:
 
 
 def _pack_expert(
-    source: WeightSource, expert: ExpertId, dtype: torch.dtype, rounded: Kind | None, *, compact: bool = False
+    source: WeightSource,
+    expert: ExpertId,
+    dtype: torch.dtype,
+    rounded: Kind | None,
+    allocate: Callable[[int], torch.Tensor] = aligned_buffer,
+    *,
+    compact: bool = False,
 ) -> Mapping[str, Matrix]:
     kept_in = _kept_in(source, [source.layout.layer_of(expert)], dtype)
     published = load_expert_matrices(source, expert, kept_in, scratch_buffer)
-    return Expert.of(published, rounded, compact=compact).matrices
+    return Expert.of(published, rounded, compact=compact, allocate=allocate).matrices
 
 
 @contextlib.contextmanager

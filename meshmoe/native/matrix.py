@@ -28,7 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from ctypes import addressof, byref
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, NamedTuple
 
 import gguf
@@ -356,6 +356,7 @@ class Matrix:
         return y[:, : self.outputs]
 
 
+@cache
 def packed_kind(scheme: Scheme, rounded: Kind | None = None) -> Kind:
     """Return the packed format for a scheme. For float weights this is ``rounded``, if it is given."""
     if rounded is not None and scheme in FLOATS:
@@ -461,14 +462,19 @@ def described(
     return table, source, perm, codes, scales, zeros
 
 
+@cache
 def _number_of(scheme: Scheme) -> int:
     return packed_kind(scheme) + (_FROM_GGUF if scheme.startswith("GGUF_") else 0)
 
 
-def schemes_of(matrix: Matrix) -> list[Scheme]:
+def schemes_of(matrix: Matrix) -> tuple[Scheme, ...]:
     """Return the schemes that a matrix may have been packed from, and that `restore` can return it to."""
-    alike = (scheme for scheme in Scheme if packed_kind(scheme) == matrix.table.kind)
-    return [scheme for scheme in alike if restored_row_bytes(scheme, matrix.inputs)]
+    return _schemes_of(matrix.table.kind, matrix.inputs)
+
+
+@lru_cache(maxsize=1024)
+def _schemes_of(kind: int, inputs: int) -> tuple[Scheme, ...]:
+    return tuple(scheme for scheme in Scheme if packed_kind(scheme) == kind and restored_row_bytes(scheme, inputs))
 
 
 def restored_row_bytes(scheme: Scheme, inputs: int) -> int:

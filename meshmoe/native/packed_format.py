@@ -118,16 +118,15 @@ class Original:
         A matrix is only sought where it would begin or end at one of ``bounds``, the offsets between stored tensors.
         """
         original = np.frombuffer(content, np.uint8)
-        is_free = np.ones(len(original), bool)
-        spans = []
+        spans = list[_Span]()
         for name, matrix in matrices.items():
             for scheme in schemes_of(matrix):
                 rows = restore(matrix, scheme).reshape(-1)
                 begins = sorted({at - back for at in bounds for back in (0, len(rows)) if at >= back})
                 places = (slice(begin, begin + len(rows)) for begin in begins)
-                place = next((one for one in places if _equal(original[one], rows) and is_free[one].all()), None)
+                free = (one for one in places if all(one.stop <= span.begin or span.end <= one.start for span in spans))
+                place = next((one for one in free if _equal(original[one], rows)), None)
                 if place is not None:
-                    is_free[place] = False
                     spans.append(_Span(place.start, place.stop, name, scheme))
                     break
         spans.sort(key=lambda span: span.begin)

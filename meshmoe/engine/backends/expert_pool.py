@@ -195,10 +195,17 @@ class Expert:
         return {name: matrix for name, matrix in found.items() if matrix is not None}
 
     @classmethod
-    def of(cls, matrices: ExpertMatrices, rounded: Kind | None = None, *, compact: bool = False) -> Expert:
-        """Pack an expert's matrices. For the options, see `meshmoe.native.matrix.pack`."""
+    def of(
+        cls,
+        matrices: ExpertMatrices,
+        rounded: Kind | None = None,
+        *,
+        compact: bool = False,
+        allocate: Callable[[int], Tensor] = aligned_buffer,
+    ) -> Expert:
+        """Pack an expert's matrices into memory from ``allocate``. For the rest, see `meshmoe.native.matrix.pack`."""
         # One mapping for all matrices: huge pages are faster to read, and freeing returns all of it to the system.
-        rest = aligned_buffer(expert_bytes(matrices, rounded, compact=compact))
+        rest = allocate(expert_bytes(matrices, rounded, compact=compact))
 
         def packed(matrix: StoredMatrix, bias: Tensor | None) -> Matrix:
             nonlocal rest

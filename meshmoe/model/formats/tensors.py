@@ -197,16 +197,16 @@ def mapped_tensor(
     return torch.frombuffer(buffer, dtype=spec.torch_dtype).view(spec.torch_shape)
 
 
-def scratch_buffer(size_bytes: int) -> torch.Tensor:
-    """Like `aligned_buffer`, but the memory belongs to this thread, whose next call returns it again.
+def scratch_buffer(size_bytes: int, purpose: str = "reading") -> torch.Tensor:
+    """Like `aligned_buffer`, but the memory belongs to this thread, whose next call for that purpose returns it again.
 
     The operating system has to clear fresh memory, which takes longer than reading an expert from the page cache.
     """
-    buffer: torch.Tensor | None = getattr(_scratch, "buffer", None)
-    if buffer is None or len(buffer) < size_bytes:
+    buffer: torch.Tensor | None = getattr(_scratch, purpose, None)
+    if buffer is None or buffer.nbytes < size_bytes:
         with torch.inference_mode(False):  # a later call may be outside of that mode
             buffer = aligned_buffer(size_bytes)
-        _scratch.buffer = buffer
+        setattr(_scratch, purpose, buffer)
     return buffer[:size_bytes]
 
 

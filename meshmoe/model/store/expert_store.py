@@ -15,12 +15,16 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+
+from torch import Tensor
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
+from meshmoe.model.formats.tensors import aligned_buffer, scratch_buffer
 from meshmoe.model.store.packed_experts import SUFFIX
 from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.source import WeightSource
@@ -33,8 +37,8 @@ logger = logging.getLogger(__name__)
 _COMPACT = "-compact"
 """Ends the names of the files that earlier releases wrote for compact experts. They are deleted."""
 
-type _Pack = Callable[[], Mapping[str, Matrix]]
-"""Reads an expert and packs its matrices into RAM."""
+type _Pack = Callable[[Callable[[int], Tensor]], Mapping[str, Matrix]]
+"""Reads an expert, and packs its matrices into the RAM that its argument allocates."""
 
 
 class ExpertStore:
@@ -90,17 +94,17 @@ class ExpertStore:
         """
         cache = self._cache
         if cache is None:
-            return pack()
+            return pack(aligned_buffer)
 
         def pack_and_evict() -> Mapping[str, Matrix]:
-            matrices = pack()
+            matrices = pack(aligned_buffer)
             cache.remove(_copy_name(expert) + _COMPACT)
             self.source.evict_expert(expert)  # the new file reuses these pages, instead of taking as many again
             return matrices
 
         # The bytes of a deferred copy have yet to be hashed.
         evicts = cache.is_worth_a_file(size_bytes) and not isinstance(cache, DeferredFiles)
-        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if evicts else pack)
+        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if evicts else partial(pack, aligned_buffer))
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
         """Return whether every expert could have a packed file, since any of them may come to this node.
@@ -179,7 +183,9 @@ class _PeerStore(ExpertStore):
     def map(self, expert: ExpertId, size_bytes: int, pack: _Pack) -> Mapping[str, Matrix]:
         found = None
         if self._cache is not None and self._cache.is_worth_a_file(size_bytes):
-            found = self.source.map_expert(expert, self._cache.variant, size_bytes, pack)
+            # The packed matrices are only written, and then mapped.
+            pack_briefly = partial(pack, partial(scratch_buffer, purpose="packing"))
+            found = self.source.map_expert(expert, self._cache.variant, size_bytes, pack_briefly)
         return found or super().map(expert, size_bytes, pack)
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:

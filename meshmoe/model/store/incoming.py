@@ -35,24 +35,21 @@ def require_space(root: Path, what: str, size_bytes: int, spare_bytes: int) -> N
 
 
 def write_unsynced(path: Path, content: memoryview) -> None:
-    """Give a file a unit's whole content, in one step for its readers.
+    """Write a unit's whole content. A file that a crash cuts short fails its checks, like one that was not synced.
 
     Raises:
         CapacityError: The disk is full.
         CheckpointError: The file cannot be written.
     """
-    part = path.with_name(path.name + ".part")
     try:
-        descriptor = system.open_to_write(part, 0o644)
+        descriptor = system.open_to_write(path, 0o644)
         try:
             system.write_at(descriptor, content, 0)
-            os.ftruncate(descriptor, len(content))
         finally:
             os.close(descriptor)
-        system.replace(part, path)
     except OSError as error:
         with suppress(OSError):
-            system.remove(part)
+            system.remove(path)
         raise_write_error(path, error, len(content))
 
 

@@ -264,11 +264,18 @@ class PartialStore(WeightSource):
         finally:
             try:
                 if unit in self._in_memory:
-                    write_unsynced(self.directory / unit.path, memoryview(content))
-                    self._unsynced.add(unit, self.directory / unit.path)
-                    self._add(unit)
+                    self._write_published(unit, self._in_memory[unit])
             finally:
                 self._in_memory.pop(unit, None)
+
+    def _write_published(self, unit: UnitName, content: memoryview) -> None:
+        path = self.directory / unit.path
+        if unit in self._set_aside:
+            with suppress(OSError):  # Its blocks may be bad, and it may be longer.
+                system.remove(path)
+        write_unsynced(path, content)
+        self._unsynced.add(unit, path)
+        self._add(unit)
 
     def put_experts(self, layer: int, contents: Mapping[int, bytes | bytearray | memoryview]) -> None:
         """Store experts of one layer as published, by index. Raises as `require_space` and `receiving`."""
