@@ -18,7 +18,7 @@ So do these rules for probes and suspicions:
 
 - A probe is repeated within its window, where memberlist falls back to a TCP ping. At 50% loss, one attempt fails 75%
   of the time, and eight attempts fail 10% of the time.
-- A member whose connection still answers the transport's pings is busy, and is suspected only after 15 s. A crash
+- A member whose connection still answers the transport's pings is busy, and is suspected only after 30 s. A crash
   breaks the connection at once, and a freeze or a pulled cable within 2 s.
 - A member whose port is closed has exited. It is dead unless it answers one probe of 0.3 s, directly or through others.
 - A node that receives a suspicion probes the suspect itself, in every window, and never declares dead a member that it

@@ -36,7 +36,7 @@ class MembershipConfig:
             retransmissions do the same job. With a loss rate ``p`` each way all attempts fail with probability
             ``(1 - (1-p)**2) ** attempts``: at 50 % loss 10 % with 8 attempts where one attempt fails in 75 %. A lower
             value costs nothing while peers answer, since answers end the retries.
-        busy_s_max: How long a member may leave probes unanswered while its connection stands. The transport's pings are
+        busy_s_max: How long a member may send nothing at all while its connection stands. The transport's pings are
             answered by a thread that no work delays, so such a member is only busy. A higher value tolerates a longer
             overload, and notices later that a node's event loop hangs.
         indirect_probes: How many relays are asked. More find a way around a broken link more often, at one message to
@@ -91,7 +91,7 @@ class MembershipConfig:
     probe_window_s: float = 1.0
     probe_timeout_s: float = 0.3
     probe_retry_s: float = 0.125
-    busy_s_max: float = 15.0
+    busy_s_max: float = 30.0
     indirect_probes: int = 3
     nack_share: float = 0.8
     suspicion_mult: float = 3.0

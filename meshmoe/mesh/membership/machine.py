@@ -158,6 +158,7 @@ class Membership:
         if known is not None and generation < known.generation:
             self._table.note_earlier_run(sender, generation, now)
             return
+        self._prober.heard(sender, now)
         match message:
             case Probe(origin=origin, updates=updates):
                 if origin.node != sender or origin.generation != generation:

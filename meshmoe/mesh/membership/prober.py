@@ -13,6 +13,7 @@ beginning to its end, what its target does, what a relay does.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from meshmoe.core.ids import NodeId
@@ -47,6 +48,7 @@ class _OwnProbe:
     relays: frozenset[NodeId] = frozenset()
     nacks: set[NodeId] = field(default_factory=set)
     is_final: bool = False
+    heard_s: float = -math.inf
 
 
 @dataclass(slots=True)
@@ -133,6 +135,11 @@ class Prober:
         for relay in chosen:
             self.send(relay, ProbeRequest(probe_id, probe.target, probe.generation, budget_ms, self.news()))
 
+    def heard(self, sender: NodeId, now: float) -> None:
+        """Any message came. The sender's event loop does not hang then, even if a probe still waits in its backlog."""
+        if sender in self._probe_of:
+            self._probes[self._probe_of[sender]].heard_s = now
+
     def acked(self, sender: NodeId, generation: int, ack: ProbeAck, now: float) -> None:
         """An ack came: for an own probe (from the target or a relay), or for one made for somebody else."""
         relay = self._relays.get(ack.id)
@@ -191,7 +198,8 @@ class Prober:
         if member is None:
             return False
         since_s = probe.started_s if member.state is MemberState.ALIVE else min(probe.started_s, member.since_s)
-        is_hung = now - since_s >= self._local.config.busy_s_max or len(probe.sent_s) >= _ATTEMPTS_MAX
+        is_hung = now - max(since_s, probe.heard_s) >= self._local.config.busy_s_max
+        is_hung = is_hung or len(probe.sent_s) >= _ATTEMPTS_MAX
         return not is_hung and self._local.is_connected(probe.target)
 
     def _drop(self, probe_id: int) -> _OwnProbe:

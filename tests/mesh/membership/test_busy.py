@@ -20,6 +20,13 @@ def test_a_member_that_answers_late_again_and_again_is_never_suspected():
     assert bench.state(A) is ALIVE
 
 
+def test_a_member_with_a_long_backlog_is_not_suspected_while_it_sends():
+    bench = connected(A)
+    for _ in range(2):
+        assert kinds(bench.run(LAN.busy_s_max - 1)) == []
+        bench.news(sender=A)
+
+
 def test_a_busy_member_is_suspected_as_soon_as_its_connection_breaks():
     bench = connected(A, B)
     bench.run(5, answer=acks_of(B))
