@@ -532,6 +532,8 @@ class Planner:
         adds = as_set(held & ~self.held)
         drops = as_set(self.held & ~held)
         others = union(experts for _, experts in self._rows.values())
+        if self.version:
+            self._hold.end()  # Its snapshot has the former plan, which a further restart must not bring back.
         self.held = held
         self.report = PlanReport()
         self.version = self.version + 1
@@ -547,6 +549,9 @@ class Planner:
     def _hear(self, peer: NodeId, message: Message, now: float, out: list[PlannerEffect]) -> None:
         match message:
             case PlanProposal():
+                # Both would fail otherwise: test_of_two_proposals_at_once_the_first_by_name_succeeds.
+                if self._proposal is not None and peer < self._node:
+                    self._decide(self._proposal, now, out, done=False)
                 answer = self._answer(peer, message, now)
                 out.append(Send(peer, PlanAnswer(message.id, answer)))
             case PlanAnswer() if self._proposal is not None and message.id == self._proposal.message.id:
@@ -558,12 +563,14 @@ class Planner:
                     self._replan_s = now + SETTINGS.calm_s  # Until then, the next view brings the others' parts.
             case SearchBegan() | SearchEnded():
                 self.searches.hear(peer, message, now)
-                self._reschedule(now)
+                # Of two nodes that have announced a search at the same time, the second by name gives way.
+                if not self.searches.is_searching or (isinstance(message, SearchBegan) and peer < self._node):
+                    self._reschedule(now)
 
     def _reschedule(self, now: float) -> None:
         """Move this node's next pass behind a neighbor's search, or take over its result."""
         view = self._view
-        if view is None or not self._cause or self.searches.is_searching:
+        if view is None or not self._cause:
             return
         if self._replan_s < np.inf or self._is_searched(view):
             self._replan_s = now + self._wait_s(view, now)

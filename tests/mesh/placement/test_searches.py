@@ -154,3 +154,21 @@ def test_a_proposal_is_repeated_to_a_node_whose_gossip_was_behind():
     effects = handled(planner, MessageReceived("n01", PlanAnswer(proposal.id, "yes")), 1.1)
     assert any(isinstance(effect, Changed) for effect in effects)
     assert planner.searches.count == 1
+
+
+def test_a_node_gives_way_to_a_search_that_was_announced_at_the_same_time(pair, monkeypatch):
+    monkeypatch.setattr(planning, "best_plan", None)
+    now_s = SETTINGS.return_s + SETTINGS.turn_s
+    assert pair.second.handle(Wake(), now_s)[0] == Send("n00", SearchBegan())
+    assert handled(pair.second, MessageReceived("n00", pair.began), now_s) == [Send("n00", SearchEnded())]
+
+
+def test_of_two_proposals_at_once_the_first_by_name_succeeds():
+    first, proposal = proposing()
+    second = Planner("n01", MODEL, np.random.default_rng(1), 0.0)
+    handled(second, PlannerView(minis(2, 0.55), {}, {}, OwnUse(), whole=True), 0.0)
+    rival = handled(second, Wake(), SETTINGS.turn_s)[-1].message
+    (refusal,) = handled(first, MessageReceived("n01", rival), 1.0)
+    consent = handled(second, MessageReceived("n00", proposal), 1.0)
+    assert refusal.message == PlanAnswer(rival.id, "busy")
+    assert Send("n00", PlanAnswer(proposal.id, "yes")) in consent
