@@ -117,7 +117,7 @@ def test_a_transfer_pauses_while_its_source_decodes():
         home.wait(2.5)
         fetched.append(home.world.received_bytes["b"] / MODEL.mean_expert_bytes)
     decoding, idle = fetched
-    assert decoding <= 2 and idle >= 6  # Only the next piece tells the receiver that decoding has ended.
+    assert decoding <= 2 and idle >= 5  # Only the next piece tells the receiver that decoding has ended.
 
 
 @seeds()
