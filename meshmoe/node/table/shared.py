@@ -208,7 +208,7 @@ class SharedDriver:
             self._peers_loaded_s = now_s
         if worker is None or network is None or not self._node.switcher.gate.accepting:
             return True
-        problem = self._node.own_problem()
+        problem = worker.problem() if worker.warm else self._node.own_problem()  # That also sizes the context.
         if isinstance(problem, NotReadyError):
             return not worker.custody.intake.problem
         if isinstance(problem, CapacityError) and worker.coverage.lacking():
