@@ -214,7 +214,10 @@ class SwitchDriver:
         while True:
             switching = self.ledger.preparing or self.ledger.loading or self.is_switching
             with trio.CancelScope() as self._pause:
-                await next_beat(POLL_S if switching else 10 * POLL_S)
+                if switching or self._host.network is None:
+                    await next_beat(POLL_S if switching else 10 * POLL_S)
+                else:
+                    await self._host.network.activity.next_beat(10 * POLL_S)
             if self.is_switching and self._has_loaded():
                 self._loading_until_s = -math.inf
             if not self.gate.accepting and self.gate.is_idle:

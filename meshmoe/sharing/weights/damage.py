@@ -65,9 +65,13 @@ class DamageGuard:
         try:
             while True:
                 await self._update()
-                await (next_beat(IDLE_BEAT_S) if self._gossip is None else self._gossip.activity.next_beat(_LOOK_S))
+                await self.next_look(IDLE_BEAT_S if self._gossip is None else _LOOK_S)
         finally:
             self._publish(is_repairing=False)
+
+    async def next_look(self, interval_s: float) -> None:
+        """Wait for the next multiple of an interval, or for longer if the model is shared and its node is idle."""
+        await (next_beat(interval_s) if self._gossip is None else self._gossip.activity.next_beat(interval_s))
 
     @asynccontextmanager
     async def repairing(self) -> AsyncIterator[None]:

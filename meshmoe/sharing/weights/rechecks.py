@@ -30,7 +30,6 @@ from meshmoe.model.store.unit_names import EXPERTS_DIRECTORY, UnitName
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
-from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +44,9 @@ _READ_BYTES_PER_S = 16 << 20
 _REST_FACTOR = 9
 _REST_S_MIN = 10.0
 """Before it reads all files, a node rests this many times as long as that takes, so that its disk can sleep."""
+
+_REST_S_PER_FILE = 0.2
+"""The least rest for each expert. Opening thousands of small files costs more CPU time than reading them."""
 
 _RETRY_S_MAX = 60.0
 """The longest pause between attempts to read a file that is set aside, or to fetch a lost trunk."""
@@ -137,7 +139,7 @@ class FileChecks:
         experts: Iterator[ExpertId] = iter(())
         trunk_batches = cycle(batched(self._mapped_trunk, _FILES_WHEN_BUSY))
         while True:
-            await next_beat(_LOOK_S)
+            await self._guard.next_look(_LOOK_S)
             count = _FILES_WHEN_IDLE if self._is_idle() else _FILES_WHEN_BUSY
             some = list(islice(experts, count))
             if len(some) < count:
@@ -182,7 +184,8 @@ class FileChecks:
         while True:
             await trio.sleep(_REST_S_MIN)
             read_bytes = self._pool.used_bytes + trunk_bytes
-            await trio.sleep(max(0.0, _REST_FACTOR * read_bytes / _READ_BYTES_PER_S - _REST_S_MIN))
+            rest_s = max(_REST_FACTOR * read_bytes / _READ_BYTES_PER_S, _REST_S_PER_FILE * len(self._pool.resident))
+            await trio.sleep(max(0.0, rest_s - _REST_S_MIN))
             for layer in source.layers:
                 experts = (ExpertId(layer.ordinal, index) for index in range(layer.n_experts))
                 with_files = [one for one in experts if (files.is_from_peers and files.has(one)) or self._file_of(one)]

@@ -44,7 +44,7 @@ from meshmoe.transport.keyring import Identity, Keyring, identity_bytes
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Tunnels
 from meshmoe.transport.zmq.dialling import address_of, host_of, is_own, is_refused, literal_hosts
-from meshmoe.transport.zmq.options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS, TUNNEL_HANDSHAKE_S, ZmqKnobs, bind_lanes, connect_to_tunnel
 from meshmoe.transport.zmq.outbound import WRITTEN_MAX, OutboundLane, Target
 from meshmoe.transport.zmq.socket import InboundLane, InboundThread, ZapHandler
 
@@ -60,7 +60,7 @@ _ANSWERS_LOOK_S = 0.25
 """Interval between checks for what peers write to this node's sending sockets, and for lanes that need a tunnel."""
 
 _CALM_LOOKS = 4
-"""Those checks are this many times less frequent while all lanes are connected and no peer has asked to call back."""
+"""Those checks are this many times less frequent while all lanes are connected and no peer is being called back."""
 
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
@@ -147,7 +147,7 @@ class ZmqTransport:
         self._broke_alone: Counter[NodeId] = Counter()
         self._control_lost_s: dict[NodeId, float] = {}
         self._awake_since_s = -math.inf
-        self._calls_back = False
+        self._called_back_s = -math.inf
         self._pause = trio.CancelScope()
         self._outbound: dict[NodeId, dict[Lane, OutboundLane]] = {}
         self._inbound: dict[Lane, InboundLane] = {}
@@ -412,7 +412,8 @@ class ZmqTransport:
         """Read what peers write to sending sockets, and try tunnels for the lanes that are not connected."""
         while not self._closed:
             are_connected = all(outbound.connected for lanes in self._outbound.values() for outbound in lanes.values())
-            interval_s = _ANSWERS_LOOK_S * (_CALM_LOOKS if are_connected and not self._calls_back else 1)
+            is_calm = are_connected and trio.current_time() - self._called_back_s > TUNNEL_HANDSHAKE_S
+            interval_s = _ANSWERS_LOOK_S * (_CALM_LOOKS if is_calm else 1)
             looked_s = trio.current_time()
             with trio.CancelScope() as self._pause:
                 await next_beat(interval_s)
@@ -445,7 +446,7 @@ class ZmqTransport:
             message = _call_back_in(frames) if lane is Lane.CONTROL else None
             if message is None:
                 return False
-            self._calls_back = True
+            self._called_back_s = trio.current_time()
             self.tunnels.serve(peer, message)
         return len(written) <= WRITTEN_MAX
 

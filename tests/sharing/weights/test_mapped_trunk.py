@@ -41,6 +41,7 @@ def test_a_damaged_trunk_stops_the_node_and_is_packed_again(tmp_path, monkeypatc
     map_small_experts(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
     monkeypatch.setattr(rechecks, "_REST_S_MIN", 0.1 if is_silent else 1e6)
+    monkeypatch.setattr(rechecks, "_REST_S_PER_FILE", 0.0)
     model = small_gguf(tmp_path / "m.gguf", "Q4_K_M")
 
     def harm(path):

@@ -33,6 +33,7 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
     monkeypatch.setattr(rechecks, "_REST_S_MIN", 0.1)
+    monkeypatch.setattr(rechecks, "_REST_S_PER_FILE", 0.0)
     model = small_gguf(tmp_path / "m.gguf", "Q4_K_M")
 
     async def live():
