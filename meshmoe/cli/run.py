@@ -138,8 +138,8 @@ def run(
     `meshmoe run MODEL PROMPT` asks that model, as Ollama does. In a terminal, it offers to download the model: a
     recommended one such as qwen3.5:4b, any other from Ollama's library, or OWNER/NAME from Hugging Face. MODEL
     may also be a path. If this machine has no node, one is started in the background, which `meshmoe leave` stops. The
-    model runs here if it fits. If only the mesh can hold it, you are asked whether to switch the mesh to it. A PROMPT
-    of one word that could be a model's name needs `--model default`.
+    model runs here if it fits. If only the mesh can hold it, you are asked whether to switch the mesh to it, and each
+    node downloads its part. A PROMPT of one word that could be a model's name needs `--model default`.
 
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
     a shell loop is reading that input line by line. A piped PDF, Word file or image is attached, and implies --chat.

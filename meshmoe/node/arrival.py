@@ -325,7 +325,7 @@ class Arrival:
         """Whether the mesh shares a model, as far as `greet` has found out."""
         return self.own is not None if self.welcome is None else self.welcome.model_digest != NO_MODEL.digest
 
-    async def model(self, network: Network, nursery: trio.Nursery) -> ModelSource:
+    async def model(self, network: Network) -> ModelSource:
         """Return the mesh's model, fetching its trunk from the mesh if necessary.
 
         Raises:
@@ -344,7 +344,7 @@ class Arrival:
                 source = source or await self._switcher.open_known(known.ref)
             source = source or await self._open_same_revision(welcome)
             try:
-                source = await model_of_mesh(welcome, source, network, self._settings, nursery)
+                source = await model_of_mesh(welcome, source, network, self._settings)
             except JoinError as error:
                 raise (error if self._is_first else TryAgainError(str(error))) from None
         assert source is not None

@@ -93,7 +93,7 @@ class Follower:
         source: ModelSource | None = None
         if arrival.has_model:
             self.phase = Phase.FETCHING
-            source = await arrival.model(network, nursery)
+            source = await arrival.model(network)
             node.model_source = source
             node.announce()
             server.share(source.manifest.model_digest, source.source)

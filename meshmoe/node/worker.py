@@ -47,6 +47,7 @@ from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.sharing.drivers.context import ContextDriver
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
 from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.drivers.custody.hub import HubFallback
 from meshmoe.sharing.drivers.custody.spare_experts import SpareExperts
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.drivers.group.driver import GroupDriver
@@ -96,6 +97,7 @@ class Worker:
         kv: Exchanges KV blocks with peers; None on the transformers backend, which has no prefix caching.
         groups: Forms and dissolves this node's group.
         spares: Limits the unused experts on disk; None unless the weights came from peers.
+        hub: Downloads the experts that no node has any more.
         rechecks: Checks the files of the weights again while they are in use.
         cpu: How much of the CPU other programs take.
         disk: Measures the disk that it pages experts from; None if it cannot page.
@@ -128,6 +130,7 @@ class Worker:
     mtp_digest: str | None = None
     groups: GroupDriver | None = None
     spares: SpareExperts | None = None
+    hub: HubFallback | None = None
     cpu: CpuContention = field(default_factory=CpuContention)
     rechecks: FileChecks | None = None
     settings: NodeSettings | None = None
@@ -153,7 +156,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep, self.serving.booking, self.expert_scores, self.images):
+            for part in (*parts, *upkeep, self.serving.booking, self.expert_scores, self.images, self.hub):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._warm_up)
@@ -398,6 +401,7 @@ async def open_worker(
             kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
             groups=GroupDriver(settings, network, engine, placement),
             spares=spares,
+            hub=HubFallback(network, source, custody),
             rechecks=FileChecks(
                 files,
                 pool,

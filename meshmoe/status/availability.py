@@ -7,6 +7,7 @@ come from gossip and the roster alone, without I/O, so the simulator asks the sa
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence, Set
+from dataclasses import dataclass
 from math import gcd
 from operator import is_
 from typing import Literal, NamedTuple
@@ -32,6 +33,21 @@ from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord
 
 _NAMED_MAX = 8
 """A message describes at most this many absent members."""
+
+
+CRASH_WAIT_S = 30.0
+"""How long a member must have been away before the experts that only it has are downloaded again."""
+
+START_WAIT_S = 300.0
+"""How long a node that starts waits for such a member instead, as machines come back one by one after a power cut."""
+
+
+@dataclass(slots=True)
+class HubAccess:
+    """A node's access to the hub: the Unix times of the node's start, and of its next try after a failure."""
+
+    started_s: float
+    retry_s: float = 0.0
 
 
 class OwnState(NamedTuple):
@@ -81,6 +97,8 @@ class Availability:
         self, me: NodeId, digest: str, expert_bytes: Mapping[ExpertId, int], part: str, roster: Roster
     ) -> None:
         """Describe the model with this digest. ``part`` is the noun that messages use for one of its experts."""
+        self.hub: HubAccess | None = None
+        """None if the model cannot be downloaded."""
         self._me = me
         self._digest = digest
         self._part = part
@@ -119,8 +137,13 @@ class Availability:
             return None
         nowhere = self._nowhere(views, own.on_disk)
         absent = self._roster.absent(views)
+        if self.needs_hub(views, own.on_disk, now_s):
+            count = self._count(len(nowhere))
+            return None if own.is_dormant else NotReadyError(f"{count} must be downloaded again: try again later")
         if any(nowhere & self._had(record) for record in absent):
-            return ExpertUnavailableError(self._absence(nowhere, absent, views, now_s))
+            may_download = self.hub is not None and self.hub.retry_s <= now_s and not self.missing_bytes(views)
+            other_way = ", or wait until the others have downloaded them" if may_download else ""
+            return ExpertUnavailableError(self._absence(nowhere, absent, views, now_s) + other_way)
         if lost := self._count_lost(nowhere, views, own):
             return ExpertUnavailableError(
                 f"no running node has {self._count(lost)} of the model, and no known member had them: start a "
@@ -140,6 +163,20 @@ class Availability:
             )
         counts = f"{len(lacking)} of {len(self._all)}"
         return NotReadyError(f"{counts} {self._part}s are still being loaded: try again in a moment")
+
+    def needs_hub(self, views: Views, on_disk: Set[ExpertId], now_s: float) -> bool:
+        """Return whether to download experts: no running node has them, they would fit, and waiting has not helped."""
+        hub = self.hub
+        if hub is None or now_s < hub.retry_s or not (nowhere := self._nowhere(views, on_disk)):
+            return False
+        is_unsure = any(cannot_wake(view) or (_may_have_more(view) and not is_dormant(view)) for view in views.values())
+        if is_unsure or self.missing_bytes(views):
+            return False
+        return all(
+            now_s >= (record.seen_s + CRASH_WAIT_S if record.seen_s >= hub.started_s else hub.started_s + START_WAIT_S)
+            for record in self._roster.absent(views)
+            if nowhere & self._had(record)
+        )
 
     def missing_bytes(self, views: Views) -> int:
         """Return the capacity that the nodes lack once all have loaded. 0 if one can page, or has not reported yet."""
@@ -274,7 +311,8 @@ class Availability:
             return ""
         advice = "start another node with --model and the model's files"
         advice += f", or {more}" if short_bytes else ", or wait until the others have made their copies"
-        return f"it has the only copy of {self._amount(nowhere)}; {advice}. `meshmoe leave` on it hands them over first"
+        only = self._amount(nowhere) + ("" if self.hub is None else ", which the others would have to download")
+        return f"it has the only copy of {only}; {advice}. `meshmoe leave` on it hands them over first"
 
     def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
         """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""

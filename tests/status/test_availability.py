@@ -4,6 +4,7 @@ from itertools import combinations
 from types import SimpleNamespace
 
 import networkx
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -16,7 +17,7 @@ from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.switching.sleep import SleepReport
-from meshmoe.status.availability import Availability, OwnState, SwitchOff
+from meshmoe.status.availability import Availability, HubAccess, OwnState, SwitchOff
 from meshmoe.status.schema import PeerStatus
 
 DIGEST = "ab" * 32
@@ -126,3 +127,26 @@ def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(l
             if relay.node != "e":
                 roster.forget(relay.node, 1, 0)
         assert "open the ports of e" in str(availability.problem(near, OwnState(), 0))
+
+
+@pytest.mark.parametrize(
+    ("started_s", "capacity_bytes", "due_s"),
+    [(0, 400, 1030), (1010, 400, 1310), (0, 300, None)],
+    ids=["crash", "power cut", "no room"],
+)
+def test_the_hub_is_asked_only_after_waiting_for_the_absent_member_and_if_there_is_room(
+    started_s, capacity_bytes, due_s
+):
+    views = {"a": sleeping("a", {0, 1}, capacity_bytes), "b": sleeping("b", {2, 3}, 400)}
+    roster = Roster("a")
+    roster.observe(views, 1000)
+    del views["b"]
+    availability = Availability("a", DIGEST, {ExpertId(0, index): 100 for index in range(4)}, "expert", roster)
+    own = OwnState(ExpertSet.of([ExpertId(0, 0), ExpertId(0, 1)]), is_dormant=True)
+    assert not availability.needs_hub(views, own.on_disk, 9999)
+    availability.hub = HubAccess(started_s)
+    assert next((at for at in range(1010, 2000) if availability.needs_hub(views, own.on_disk, at)), None) == due_s
+    assert ("wait until the others have downloaded" in str(availability.problem(views, own, 1010))) == bool(due_s)
+    assert (availability.problem(views, own, 2000) is None) == bool(due_s)
+    availability.hub.retry_s = 2001
+    assert str(availability.problem(views, own, 2000)).endswith("start b")

@@ -10,8 +10,8 @@
 - Repeat the command to resume an interrupted download. An update needs disk space for the files that changed, and
   replaces the old revision only when it is complete. A revision that a mesh depends on is kept beside the new one, as
   ``OWNER/NAME@COMMIT``, until you delete it. In a directory that you have chosen, such an update is refused.
-- A machine that joins without the model's files gets them from its peers, or from the hub where that is faster.
-  ``HF_HUB_OFFLINE=1`` turns the hub off.
+- A mesh downloads each expert about once, and again only if no node has it any more. ``HF_HUB_OFFLINE=1`` turns the hub
+  off.
 - ``$HTTPS_PROXY`` and ``$ALL_PROXY`` set an HTTP or SOCKS 5 proxy, ``$HF_ENDPOINT`` selects another hub, and
   ``$HF_TOKEN`` gives access to private and gated models.
 - ``pull --json`` prints lines of ``{"activity", "done_bytes", "total_bytes"}``, and then ``{"model", "kind",

@@ -37,15 +37,19 @@ from meshmoe.model.config_file import load_config
 from meshmoe.model.files.local import is_store
 from meshmoe.model.files.ownership import edited_in_store
 from meshmoe.model.formats.tensors import (
+    SINGLE_FILE,
     TensorSpec,
+    file_bytes,
     mapped_tensor,
     read_range,
     tensor_of,
     view_as,
 )
 from meshmoe.model.layout import Layout, plan_layout
+from meshmoe.model.store import encoder_unit
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.durability import Unsynced
+from meshmoe.model.store.encoder_unit import ENCODER
 from meshmoe.model.store.incoming import IncomingUnit, require_space, write_unsynced
 from meshmoe.model.store.manifest import Manifest, cached_digest, check_layout, keep_manifest, read_manifest
 from meshmoe.model.store.packed_experts import GROWTH_MAX, SUFFIX, has_space_to_pack, packed_path, write_packed
@@ -66,6 +70,7 @@ from meshmoe.native.packed_format import (
 logger = logging.getLogger(__name__)
 
 _TRUNK = UnitName("trunk")
+_ENCODER = UnitName("tower")
 _MANIFEST = UnitName("manifest")
 _CHUNK_BYTES = 4 << 20
 
@@ -102,6 +107,8 @@ class PartialStore(WeightSource):
             CapacityError: The disk is full.
         """
         self.directory = directory
+        self._encoder_file = directory / ENCODER / SINGLE_FILE
+        """Peers may fetch the vision encoder, which they verify themselves."""
         self.manifest = manifest
         self.model_digest = manifest.model_digest
         self._lock = threading.Lock()  # guards the collections below, and is only held briefly
@@ -394,6 +401,8 @@ class PartialStore(WeightSource):
 
     def has_unit(self, unit: UnitName) -> bool:
         """Return whether a unit is complete on disk."""
+        if unit == _ENCODER:
+            return bool(encoder_unit.expected_digest(self.directory / ENCODER)) and self._encoder_file.is_file()
         with self._lock:
             return unit == _MANIFEST or unit in self._whole
 
@@ -405,6 +414,8 @@ class PartialStore(WeightSource):
         """Return a unit's size according to the manifest."""
         if unit == _MANIFEST:
             return len(self.manifest.encode())
+        if unit == _ENCODER:
+            return file_bytes(self._encoder_file)
         entry = self.manifest.unit_entry(unit)
         if entry is None:
             raise CheckpointError(f"model {self.model_digest} has no unit {unit}")
@@ -414,7 +425,7 @@ class PartialStore(WeightSource):
         """Read a range of a unit's file, without verifying it."""
         if unit not in self._set_aside:
             self._require(unit)
-        path = self.directory / unit.path
+        path = self._encoder_file if unit == _ENCODER else self.directory / unit.path
         try:
             return read_range(path, offset_bytes, length_bytes)
         except CheckpointError:

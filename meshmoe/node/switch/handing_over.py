@@ -145,12 +145,12 @@ class HandOver:
         client = UnitClient(
             network.messenger, network.calls, network.peers.observe_transfer, model.digest, network.pacer
         )
-        async with self._switcher.open_shared(model.digest) as opened, trio.open_nursery() as nursery:
+        async with self._switcher.open_shared(model.digest) as opened:
             with ExitStack() as stack:
                 source = opened
                 if source is None:
                     store_dir = (await trio.to_thread.run_sync(store_for, self._state_dir, model.digest)).parent
-                    source = await fetch_model(model, store_dir, client, lambda: [peer], nursery)
+                    source = await fetch_model(model, store_dir, client, lambda: [peer])
                     stack.callback(close_weights, source.source)
                 if (store := source.store) is None:
                     return

@@ -279,7 +279,7 @@ class Preparer:
                         model = await downloader.download(self._client, self._server)
                     self._feed(Downloaded(self._switch.id, model))
                     await trio.sleep_forever()
-                candidate = await self._prepare(candidate, nursery, in_service=in_service)
+                candidate = await self._prepare(candidate, in_service=in_service)
                 nursery.cancel_scope.cancel()
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
             await trio.sleep_forever()
@@ -297,14 +297,14 @@ class Preparer:
         if offer.context_tokens is not None and None not in others:
             require_context(self._switch.model.needs, [offer, *filter(None, others)])
 
-    async def _prepare(self, candidate: Candidate | None, nursery: trio.Nursery, *, in_service: bool) -> Candidate:
+    async def _prepare(self, candidate: Candidate | None, *, in_service: bool) -> Candidate:
         model = self._switch.model
         if candidate is None:
             staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model.origin)
             share_bytes = len(self._share) * (model.expert_file_bytes or model.expert_bytes_total) // model.experts
             downloaded_bytes = await trio.to_thread.run_sync(weight_bytes_in, staging)
             self._report(total_bytes=model.trunk_bytes + max(0, share_bytes - downloaded_bytes))
-            candidate = Candidate(await self._fetch_trunk(nursery))
+            candidate = Candidate(await self._fetch_trunk())
             self._done_bytes = candidate.source.source.trunk_bytes
             self._report(**self._has(candidate))
         if self._switch.is_turn:
@@ -367,14 +367,14 @@ class Preparer:
         found = [node for node, one in self._machine.preparations().items() if one is not None and has(one)]
         return self._network.peers.nearest_first(node for node in found if node != self._settings.node)
 
-    async def _fetch_trunk(self, nursery: trio.Nursery) -> ModelSource:
+    async def _fetch_trunk(self) -> ModelSource:
         """Fetch the manifest, the small files and the trunk. The machine ends the attempts if no peer has them."""
         model = self._switch.model
         store_dir = (await trio.to_thread.run_sync(store_for, self._settings.state_dir, model.digest)).parent
         peers = partial(self._peers_with, lambda one: one.has_trunk)
         while True:
             try:
-                source = await fetch_model(model, store_dir, self._client, peers, nursery)
+                source = await fetch_model(model, store_dir, self._client, peers)
             except JoinError as error:
                 logger.debug("fetching %s: %s", model.name, error)
                 await trio.sleep(REPORT_S)

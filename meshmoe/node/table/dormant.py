@@ -26,6 +26,7 @@ from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.drivers.custody.hub import hub_access_for
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.settings import NodeSettings
@@ -152,6 +153,7 @@ async def publish_dormant(settings: NodeSettings, network: Network, source: Mode
         sizes = {expert: layer_bytes[expert.layer] for expert in weights.experts()}
         digest = source.manifest.model_digest
         availability = Availability(settings.node, digest, sizes, weights.architecture.part, network.peers.roster)
+        availability.hub = hub_access_for(source)
         on_disk = ExpertSet.of(filter(weights.has_expert, sizes))
         return availability, on_disk, stored_entry(on_disk, _expected_share(settings, source, needs))
 

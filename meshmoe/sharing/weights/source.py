@@ -337,11 +337,9 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
 
 
 async def model_of_mesh(
-    welcome: Welcome, own: ModelSource | None, network: Network, settings: NodeSettings, nursery: trio.Nursery
+    welcome: Welcome, own: ModelSource | None, network: Network, settings: NodeSettings
 ) -> ModelSource:
     """Return the mesh's model: this machine's own files if they have the same digest, or else a store filled by peers.
-
-    ``nursery`` runs the lookup on the hub, which may outlast this call.
 
     Raises:
         MeshmoeError: No peer supplies the files that are needed.
@@ -360,7 +358,7 @@ async def model_of_mesh(
         return [first, *(peer for peer in others if peer != first)]
 
     store_dir = (await trio.to_thread.run_sync(store_for, settings.state_dir, welcome.model_digest)).parent
-    return await fetch_model(welcome, store_dir, network.unit_client, peers, nursery)
+    return await fetch_model(welcome, store_dir, network.unit_client, peers)
 
 
 async def fetch_model(
@@ -368,16 +366,14 @@ async def fetch_model(
     store_dir: Path,
     unit_client: UnitClient,
     peers: Callable[[], Sequence[NodeId]],
-    nursery: trio.Nursery,
 ) -> ModelSource:
     """Fetch the configuration, tokenizer and trunk of the mesh's model, resuming any earlier transfer.
 
     Args:
-        described: The model. One that a switch proposes is fetched from peers only, and never from the hub.
+        described: The model.
         store_dir: The parent directory of this node's stores.
         unit_client: Performs the transfers.
         peers: Returns the nodes to try, best first.
-        nursery: Runs the lookup on the hub, which may outlast this call.
 
     Raises:
         JoinError: No peer could supply the files.
@@ -386,7 +382,7 @@ async def fetch_model(
     if isinstance(described, ModelRef):
         model_digest = described.digest
         name = described.name
-        origin = ""
+        origin = described.origin
     else:
         model_digest = described.model_digest
         name = described.model_name

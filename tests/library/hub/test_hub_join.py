@@ -9,20 +9,12 @@ import time
 from pathlib import Path
 
 import pytest
-import trio
-import trio.testing
 
 from meshmoe.cli.client import NodeClient
-from meshmoe.core.ids import ExpertId
 from meshmoe.lab.local_mesh import Running
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.unit_names import UnitName
-from meshmoe.network.transfers.hub_units import TransferTimes, open_hub_units
 from tests.forked import fork
-from tests.library.hub.hub_in_process import in_this_process
-from tests.library.hub.hub_support import COMMIT, REPO, Hub, environment, open_hub, wait_for_bytes
+from tests.library.hub.hub_support import REPO, Hub, environment, open_hub, wait_for_bytes
 
 
 def join(hub: Hub, root: Path, name: str = REPO, *others: str) -> tuple[Running, Path]:
@@ -118,49 +110,3 @@ def test_a_wrong_name_and_no_network_are_one_line_each(tmp_path: Path) -> None:
     assert process.wait(100) == 3
     assert f"{REPO} cannot be fetched now: {hub.url} cannot be reached" in later.read_text()
     assert said.read_text().count("\n") == later.read_text().count("\n") == 1
-
-
-def test_experts_from_the_hub_are_those_of_the_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    repository = tmp_path / "repository"
-    make_tiny_checkpoint("qwen3_moe", repository)
-    checkpoint = Checkpoint.open(repository)
-    store = PartialStore(tmp_path / "store", checkpoint.manifest())
-    for unit in store.missing():
-        store.begin(unit)
-        store.append(unit, 0, checkpoint.read_unit(unit, 0, checkpoint.unit_bytes(unit)))
-        store.finish(unit)
-    with open_hub(repository) as hub:
-        monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url)
-        in_this_process(hub, monkeypatch)
-        units = open_hub_units(f"{REPO}@{COMMIT}", store)
-        unit = UnitName.of_expert(ExpertId(1, 5))
-        piece = trio.run(units.read, unit, 100, 1000)
-        assert piece == checkpoint.read_unit(unit, 100, 1000)
-        hub.damaged = "nothing"
-        hub.refusals = [(404, "")] * 9
-        assert trio.run(units.read, unit, 100, 1000) is None, "and peers are asked"
-
-
-def test_pieces_are_asked_for_where_they_come_sooner() -> None:
-    hub, peers = TransferTimes(), TransferTimes()
-
-    async def main() -> list[int]:
-        counts = [0, 0]
-
-        async def fetch() -> None:
-            at = int(hub.expected_s() < peers.expected_s())
-            counts[at] += 1
-            with (peers, hub)[at].measured():
-                await trio.sleep((0.3, 0.1)[at] * (1 + (peers, hub)[at].waiting))
-
-        async def worker() -> None:
-            for _ in range(100):
-                await fetch()
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(4):
-                nursery.start_soon(worker)
-        return counts
-
-    from_peers, from_hub = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert from_hub > 2 * from_peers > 0

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import trio
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
@@ -24,8 +25,9 @@ from meshmoe.library.places import list_copies
 from meshmoe.library.removal import remove_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import find_mtp
-from meshmoe.model.store.encoder_unit import verify_encoder
 from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.state.paths import store_for
 from tests.encoders.vision.mmproj_support import MMPROJ, SMOLVLM
 from tests.library.hub.hub_in_process import in_this_process
@@ -148,8 +150,10 @@ def test_the_mtp_layer_comes_along(hub: Hub, tmp_path: Path, is_apart: bool) -> 
 def test_the_vision_encoder_comes_along(hub: Hub, tmp_path: Path) -> None:
     hub.directory = tmp_path / "safetensors"
     seeing(hub.directory, "qwen3_vl_moe")
-    encoder = in_parts(tmp_path).directory / "tower" / "model.safetensors"
-    assert verify_encoder(encoder) == Checkpoint.open(hub.directory).encoder_digest()
+    store = in_parts(tmp_path)
+    unit = UnitName("tower")
+    for_peers = store.read_verified(unit, 0, store.unit_bytes(unit))
+    assert for_peers == Checkpoint.open(hub.directory).read_unit(unit, 0, 1 << 30)
     publish(hub, tmp_path / "gguf", SMOLVLM, MMPROJ)
     whole = Checkpoint.open(hub.directory)
     converted = encoder_directory(find_mmproj(whole), whole) / "model.safetensors"
@@ -166,6 +170,17 @@ def test_broken_answers_and_expired_addresses_are_retried_without_the_key(
     assert in_parts(tmp_path).manifest == Checkpoint.open(hub.directory).manifest()
     assert hub.breaks == 0
     assert {host.split(":")[0] for host, _ in hub.keys} == {"127.0.0.1"}
+
+
+def test_lost_experts_are_accepted_only_with_the_meshs_digests(hub: Hub, tmp_path: Path) -> None:
+    whole = Checkpoint.open(hub.directory)
+    with closing(HubUnits(ORIGIN, PartialStore(tmp_path, whole.manifest()))) as units:
+        assert trio.run(units.read_experts, 1, [0, 5]) == [whole.read_expert_unit(ExpertId(1, at)) for at in (0, 5)]
+        place = whole.files.places[whole.layers[1].pieces[0].key_of(5)]
+        hub.spoiled = (place.path.name, place.begin)
+        assert trio.run(units.read_experts, 1, [0, 5]) is None
+        assert units.failure == f"the hub has other weights than the mesh for {ORIGIN}"
+    assert not list(tmp_path.glob(".hub*"))
 
 
 def test_a_hub_without_ranges_is_refused(hub: Hub, tmp_path: Path) -> None:

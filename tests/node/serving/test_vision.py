@@ -331,7 +331,7 @@ def test_an_encoder_is_checked_against_the_digest_from_the_welcome(
         welcome: Any = SimpleNamespace(
             model_digest=store.model_digest, model_name="m", model_origin="", encoder_digest=encoder_digest
         )
-        return (await fetch_model(welcome, tmp_path, None, list, None)).encoder_digest
+        return (await fetch_model(welcome, tmp_path, None, list)).encoder_digest
 
     async def rows(source: WeightSource, **holders: Checkpoint) -> torch.Tensor:
         return (await _read(VisionService(source, model, partial(fetch_encoder, _network(**holders))))).rows

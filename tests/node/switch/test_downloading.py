@@ -21,6 +21,7 @@ from meshmoe.model.store import incoming
 from meshmoe.model.store.partial import SPARE_BYTES
 from meshmoe.node.node import Node
 from meshmoe.node.switch import downloading
+from meshmoe.status import availability
 from tests.library.hub.hub_in_process import in_this_process
 from tests.library.hub.hub_support import REPO, Hub, open_hub
 from tests.model.store.stores import small_gguf
@@ -40,6 +41,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def hub(model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr(gc, "unfreeze", lambda: None)  # These nodes freeze nothing.
+    monkeypatch.setattr("meshmoe.node.worker._RESUMED_BYTES_MIN", 0)  # Like a real model, it begins with the shares.
     monkeypatch.setattr(downloading, "BATCH_BYTES", 1 << 20)
     with open_hub(model.parent) as made:
         in_this_process(made, monkeypatch)
@@ -76,8 +78,8 @@ async def until(condition) -> None:
             await trio.sleep(0.05)
 
 
-async def start(mesh: TestMesh, names: str, share: float) -> list[Node]:
-    nodes = [await mesh.add(name, None, share, no_model=True) for name in names]
+async def start(mesh: TestMesh, names: str, share: float, **changes) -> list[Node]:
+    nodes = [await mesh.add(name, None, share, no_model=True, **changes) for name in names]
     await until(lambda: all(len(node.switcher.machine.peers) == len(nodes) - 1 for node in nodes))
     return nodes
 
@@ -182,5 +184,23 @@ def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypat
             a, _ = await start(mesh, "ab", 0.6)
             with pytest.raises(MeshmoeError, match="the hub sends other weights than b has got"):
                 await a.switcher.use(REPO)
+
+    trio.run(main)
+
+
+def test_a_sleeping_model_wakes_to_download_what_a_lost_node_had(tmp_path, model, hub, monkeypatch) -> None:
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            nodes = await start(mesh, "abc", 0.55, keep_alive_s=2.0)
+            a, b, c = nodes
+            await b.switcher.use(REPO, may_sleep=True)
+            await until(lambda: all(node.shared.is_closed for node in nodes))
+            asked = len(hub.asked)
+            await mesh.remove(a)
+            await until(lambda: "wait until the others have downloaded them" in b.status().serving.reason)
+            assert len(hub.asked) == asked
+            monkeypatch.setattr(availability, "CRASH_WAIT_S", 0.0)
+            async with b.models.use(await b.models.select(NAME), None):
+                await all_serve([b, c], model)
 
     trio.run(main)
