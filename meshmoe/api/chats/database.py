@@ -181,7 +181,7 @@ class Database:
         try:
             if not _pragma(writer, "auto_vacuum"):
                 writer.executescript(_CONVERSION)
-            writer.execute("PRAGMA journal_mode = WAL")
+            writer.executescript("PRAGMA journal_mode = WAL")
         except sqlite3.Error as error:
             writer.rollback()
             if not writer.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
@@ -279,4 +279,4 @@ def is_damage(error: sqlite3.DatabaseError) -> bool:
 
 
 def _pragma(connection: sqlite3.Connection, name: str) -> int:
-    return int(connection.execute(f"PRAGMA {name}").fetchone()[0])
+    return int(connection.execute(f"PRAGMA {name}").fetchall()[0][0])

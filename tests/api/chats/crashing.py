@@ -4,6 +4,8 @@ A child process makes some changes, of which one write fails, and notes which we
 opened as at a node's start. Every acknowledged change must be there, and every other one whole or absent.
 """
 
+# ruff: noqa: E402
+
 import ctypes
 import logging
 import mmap
@@ -14,9 +16,13 @@ import traceback
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import trio
+
+# No answer is generated here. That module imports torch, which would make each of a thousand forks slow.
+sys.modules["meshmoe.api.chats.answer"] = SimpleNamespace(Answer=object, Progress=object)
 
 from meshmoe.api.chats import keeper as keeper_module
 from meshmoe.api.chats.keeper import ChatKeeper, ChatKey

@@ -19,10 +19,9 @@ def faults(tmp_path_factory):
 
 @pytest.mark.parametrize("fault", ["full", "io_error", "kill"])
 @pytest.mark.parametrize("scenario", ["chats", "conversion", "moving", "files"])
-def test_what_was_acknowledged_survives_the_failure_of_any_write(faults, tmp_path, scenario, fault, record_property):
+def test_what_was_acknowledged_survives_the_failure_of_any_write(faults, tmp_path, scenario, fault):
     command = [sys.executable, "-m", "tests.api.chats.crashing", scenario, fault, tmp_path]
     environment = os.environ | {"LD_PRELOAD": str(faults)}
     done = subprocess.run(command, env=environment, cwd=Path(__file__).parents[3], capture_output=True, check=False)
-    assert done.returncode == 0, done.stderr.decode()
-    record_property("writes", int(done.stdout))
+    assert (done.returncode, b"Traceback" in done.stderr) == (0, False), done.stderr.decode()
     assert int(done.stdout) > 10
