@@ -47,20 +47,21 @@ def registry_of(request: Request) -> ModelRegistry:
     return registry
 
 
-async def offered_models(request: Request) -> list[ModelRow]:
-    """List the models that requests may name, after a new search of the disk. The default one comes first."""
+async def offered_models(request: Request, *, searches: bool = True) -> list[ModelRow]:
+    """List the models that requests may name, the default one first. See `status_for_listing`."""
     registry = registry_of(request)
-    rows = [row for row in list_models(await status_for_listing(request)) if row.is_offered]
+    rows = [row for row in list_models(await status_for_listing(request, searches=searches)) if row.is_offered]
     return sorted(rows, key=lambda row: row.full_name != registry.default_name)
 
 
-async def status_for_listing(request: Request) -> NodeStatus:
-    """Return the node's status with the models that are on its disk now.
+async def status_for_listing(request: Request, *, searches: bool = True) -> NodeStatus:
+    """Return the node's status with its current models, for which it ``searches`` the disk again.
 
     The bundled test model cannot chat, so it is listed only if it has been asked for or if there is no other.
     """
     registry = registry_of(request)
-    await registry.refresh()
+    if searches:
+        await registry.refresh()
     local = registry.status() or await registry.bundled_status()
     status: NodeStatus = request.app.state.service.status()
     return msgspec.structs.replace(status, local_models=local)

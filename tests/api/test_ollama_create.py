@@ -168,6 +168,8 @@ def test_the_commands_know_a_created_model_and_survive_a_damaged_one(tiny, tmp_p
         return result.exit_code, result.output + str(result.exception)
 
     assert "created from org/download" in run("list")[1]
+    for name in ("download", "pirate"):  # --typical refuses a topology before it reads the context
+        assert "TOPOLOGY" not in run("plan", name, "--typical", "--context", "x")[1]
     assert "Modelfiles of created models" in run("disk")[1]
     assert run("rm", "org/download")[0] == 0
     assert not directory.exists()
@@ -176,3 +178,14 @@ def test_the_commands_know_a_created_model_and_survive_a_damaged_one(tiny, tmp_p
     assert run("rm", "pirate")[0] == 0
     assert not read_created(own_models_dir())
     assert not list(tmp_path.glob("data/**/*.safetensors"))
+
+
+def test_erasing_leaves_nothing_of_a_created_model(tiny, tmp_path, monkeypatch):
+    for kind in ("DATA", "STATE", "CACHE", "CONFIG"):
+        monkeypatch.setenv(f"XDG_{kind}_HOME", str(tmp_path / kind))
+    directory = install(tiny(), own_models_dir(), "org/download")
+    save_created(
+        own_models_dir(), CreatedModel(Modelfile("mine:1", system=SYSTEM), "org/download", str(directory), 1, 0)
+    )
+    result = CliRunner().invoke(cli, ["disk", "--erase", "--yes", "--socket", str(tmp_path / "none")])
+    assert (result.exit_code, list(tmp_path.glob("DATA/*"))) == (0, []), result.output

@@ -273,3 +273,28 @@ def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
     (tmp_path / "blobs" / layers[0]["digest"].replace(":", "-")).unlink()
     with pytest.raises(CheckpointError, match="ollama pull m:1"):
         read_modelfile("m:1", tmp_path / "blobs/weights")
+
+
+ABLE = "{# tools <tool_call> enable_thinking #}FILE {{ messages }}"
+
+
+@pytest.mark.parametrize("tools", [None, [Tool(FunctionTool("probe"))]])
+@pytest.mark.parametrize(
+    ("layers", "kept"),
+    [
+        ({"template": "Translate to French: {{ .Prompt }}"}, "Translate to French"),
+        ({"template": "{{ if .System }}[Obey this] {{ .System }}{{ end }}{{ .Prompt }}"}, "[Obey this]"),
+        ({"template": "{{ .System }}{{ .Prompt }}<｜Assistant｜>", "is_template_chosen": True}, "<｜Assistant｜>"),
+    ],
+)
+def test_the_files_template_replaces_neither_instructions_nor_a_chosen_template(layers, kept, tools):
+    assert kept in prompt_of(with_both(ABLE, **layers), tools=tools)
+
+
+@pytest.mark.parametrize(
+    "template", ["Answer in French. {{ html .Prompt }}", '{{ println "Answer in French." .Prompt }}']
+)
+def test_instructions_that_cannot_be_translated_are_refused(template):
+    for tokenizer in (with_both(ABLE, template=template), following(f"<start_of_turn>{template}")):
+        with pytest.raises(RequestError, match="cannot translate"):
+            prompt_of(tokenizer)

@@ -77,7 +77,7 @@ async def one_model(request: Request) -> JsonResponse:
     selection = await registry.select(name)
     if selection.is_mesh_model and name in service.model_aliases and selection.name == service.model_name:
         return JsonResponse(_model(request, name))
-    for row in await offered_models(request):
+    for row in await offered_models(request, searches=False):
         names = [row.full_name, *(copy.name for copy in row.copies)]
         if selection.listed_name in names:
             return JsonResponse(_described(request, row))

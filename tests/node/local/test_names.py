@@ -7,7 +7,7 @@ import pytest
 
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
-from meshmoe.library.matching import best_match, is_taken
+from meshmoe.library.matching import Names, best_match, is_taken
 from meshmoe.library.recommended import full_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
 from meshmoe.node.local.download import pullable_name
@@ -140,3 +140,11 @@ def test_an_announcement_keeps_the_loaded_models_when_not_all_fit():
     announced = unpack("models", pack(LocalModels.of(models)))
     assert announced.models[0] == models[-1]
     assert 60 < len(announced.models) < 300
+
+
+def test_a_name_of_ollamas_kind_selects_no_other_model():
+    names = ["helper:latest", "helper:draft", "helper-draft:latest", "me/helper:latest", "me/helper:draft"]
+    for name, other in permutations(names, 2):
+        for asked in {name, name.removesuffix(":latest")}:
+            assert best_match(asked, [Names([other], exact=names)]) is None
+            assert best_match(asked, [[], Names([other, name], exact=names)]) == (1, name)
