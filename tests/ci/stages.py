@@ -43,6 +43,8 @@ _SLOW_IN_CI = (
     "tests/browser",
     "tests/docs",
     "tests/engine/pipeline",
+    "tests/model/ollama/test_catalog.py",
+    "tests/node/local/test_catalog.py",
     "tests/processes/test_gpu.py",
     "tests/processes/test_groups.py",
     "tests/processes/test_moving.py",

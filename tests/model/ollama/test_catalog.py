@@ -70,7 +70,7 @@ async def test_random_changes_agree_with_ollama(registry, tmp_path, monkeypatch,
     generate = Serving.generate
 
     def recording(serving, request):
-        prompts.append(serving._engine.model.tokenizer.decode(request.prompt_ids, skip_special_tokens=True))
+        prompts.append((serving._engine.model.tokenizer, list(request.prompt_ids)))
         return generate(serving, request)
 
     monkeypatch.setattr(Serving, "generate", recording)
@@ -99,7 +99,8 @@ async def test_random_changes_agree_with_ollama(registry, tmp_path, monkeypatch,
                     rendered = await theirs.post(
                         "/api/chat", json={"model": step.name, "_debug_render_only": True, **CHAT}
                     )
-                    assert prompts[-1] == rendered.raise_for_status().json()["_debug_info"]["rendered_template"]
+                    tokenizer, prompt_ids = prompts[-1]
+                    assert prompt_ids == tokenizer.encode(rendered.json()["_debug_info"]["rendered_template"]), step
 
 
 @in_trio

@@ -103,4 +103,6 @@ async def command(*arguments):
 
 
 async def listed_by_command():
-    return [row["name"] for row in json.loads(await command("list", "--json")) if row["place"] != "bundled"]
+    """Return the names in ``meshmoe list``, without the test model and the parts that are left of a shared one."""
+    rows = json.loads(await command("list", "--json"))
+    return [row["name"] for row in rows if row["name"] != "edge-12m" and row["place"] not in ("peers", "packed")]

@@ -232,7 +232,8 @@ class World:
             assert await self._tags(machine) == sorted(meanings)
             ids = [one["id"] for one in (await client.get("/v1/models")).json()["data"] if one["id"] != "edge-12m"]
             rows = (await client.get("/mesh/models")).json()["catalog"]
-            on_page = [row["name"] for row in rows if row["state"] != "missing" and row["name"] != "edge-12m"]
+            on_page = [row["name"] for row in rows if row["state"] != "missing" and row["place"] != "peers"]
+            on_page = [name for name in on_page if name != "edge-12m"]
             assert sorted(ids) == sorted(on_page) == sorted(await listed_by_command()) == sorted(meanings)
             for name in NAMES:
                 assert await self._meaning(machine, name) == meanings.get(name), (machine, name)
@@ -261,6 +262,9 @@ class World:
 async def open_world(directory, monkeypatch):
     with open_registry() as registry:
         use_registry(registry, monkeypatch)
+        monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
+        monkeypatch.setenv("HOME", str(directory))
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(directory / "hub"))
         async with open_test_mesh(directory) as mesh:
             world = World(mesh, registry, monkeypatch)
             for machine in world.names:
