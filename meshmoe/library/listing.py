@@ -130,7 +130,11 @@ def _describe_shared(row: ModelRow, shared: SharedModelStatus, status: NodeStatu
         row.state = "unavailable" if row.needs else "waiting"
     elif not status.serving.ready:
         row.needs = [peer.node for peer in absent if peer.needed_experts]
+        if status.phase == "asleep" or (status.coverage is not None and status.coverage.missing_bytes):
+            row.needs = row.needs or [peer.node for peer in absent]  # the others have the files, but not the memory
         row.state = "unavailable" if row.needs or status.phase in ("serving", "asleep", "leaving") else "loading"
+        if not row.needs and status.switch is not None and status.switch.stage in ("draining", "loading"):
+            row.state = "loaded" if status.switch.stage == "draining" and status.phase == "serving" else "loading"
     elif status.phase == "asleep":
         row.state = "asleep"
     else:

@@ -42,6 +42,8 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         held_bytes: Memory that its resident experts take.
         model_bytes: All RAM and VRAM that the shared model takes on it, with the used part of the KV cache.
         experts_held: Number of resident experts.
+        experts_stored: While the shared model sleeps, the number of its experts on the node's disk; otherwise 0.
+        stored_layers: The layers of those experts, such as ``0-11``.
         rtt_ms: Round-trip time measured by probes; None for this node, and before the first probe.
         rtt_min_ms: The shortest of the recent round trips. Busy CPUs lengthen most of them, but seldom all.
         rate_bytes_per_s: Bandwidth measured by probes and transfers to or from it; None before the first.
@@ -77,6 +79,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         standby: Why it computes nothing for other nodes; empty if it does.
         adds: What it adds to the mesh, as a phrase to follow its name. Empty if it is absent or the only node.
         last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
+        advice: For an absent member, what to do about it.
         needed_experts: For an absent member, the number of its experts that no running node has.
         short_bytes_without: The memory that the other nodes would lack for the model if it left; 0 without others.
         switch_off: What cutting its power now would cost: ``nothing``, ``speed``, some other ``models``, or the
@@ -98,6 +101,8 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     capacity_bytes: int
     held_bytes: int
     experts_held: int
+    experts_stored: int = 0
+    stored_layers: str = ""
     model_bytes: int = 0
     rtt_ms: float | None = None
     rtt_min_ms: float | None = None
@@ -132,6 +137,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     standby: str = ""
     adds: str = ""
     last_seen_s: int | None = None
+    advice: str = ""
     needed_experts: int = 0
     short_bytes_without: int = 0
     switch_off: str = ""

@@ -12,10 +12,12 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
+from meshmoe.api.admin import choices
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.inventory import StoredModel
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
-from meshmoe.status.schema import SharedModelStatus
+from meshmoe.status.schema import SharedModelStatus, SwitchStatus
 from tests.browser.support import assert_accessible, card, limit, send
 from tests.docs.machine import Machine
 from tests.library.hub.hub_support import open_hub
@@ -55,14 +57,45 @@ def test_a_capacity_in_percent_neither_adds_memory_nor_takes_it_away(url, opened
     expect(card(page, max(RECOMMENDED, key=lambda model: model.download_gb).name)).to_contain_text("Does not fit")
 
 
+@pytest.fixture
+def table(url, opened, service, monkeypatch):
+    """The page of a node that may change models, with its ``status`` and its ``stored`` models for a test to set."""
+
+    async def stored_models(*_):
+        return list(stored)
+
+    async def on_disk(*_):
+        return {one.full_name: None for one in stored if one.place == "fetched" and not one.is_interrupted}
+
+    stored = []
+    status = service.status()
+    service.status = lambda: status
+    monkeypatch.setattr(choices, "may_change_models", lambda _: True)
+    monkeypatch.setattr(choices.ModelChoices, "stored", stored_models)
+    monkeypatch.setattr(choices.ModelChoices, "on_disk", on_disk)
+    page = opened(url)
+    page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
+    return SimpleNamespace(page=page, status=status, stored=stored)
+
+
+def files(name, place="fetched", **fields):
+    return StoredModel(name, name, place, f"/models/{name}", 1 << 20, **fields)
+
+
+def shared(name, *, is_current):
+    return SharedModelStatus(name=name, digest=name, size_bytes=1, is_current=is_current, is_default=is_current)
+
+
+def actions(item):
+    return item.locator(".actions button")
+
+
 @pytest.mark.slow
-def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(url, opened):
+def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(table):
     def would_ask():
         return not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))")
 
-    page = opened(url)
-    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
-    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    page = table.page
     busy = {"error": f"{SMALLEST.hub_name} is being downloaded already: wait for that pull to end"}
     page.route("**/api/pull", lambda route: route.fulfill(json=busy))
     page.get_by_role("link", name="Models").click()
@@ -77,10 +110,10 @@ def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(url
 
 
 @pytest.mark.slow
-def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(url, opened):
+def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(table):
     def pull(route):
         pulled.append(route.request.post_data_json)
-        listed["models"].append({"name": "org/big", "state": "downloaded", "size_bytes": 1, "command": ""})
+        table.stored.append(files("org/big:Q4_K_M"))
         route.fulfill(json={"status": "success"})
 
     def switch(route):
@@ -89,10 +122,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
 
     pulled = []
     switches = []
-    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
-    page = opened(url)
-    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
-    page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
+    page = table.page
     page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "org/big", "place": "mesh", "text": "Big"}))
     page.route("**/api/pull", pull)
     page.route("**/api/show", lambda route: route.fulfill(json={"template": "", "capabilities": [], "parameters": ""}))
@@ -100,12 +130,12 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     page.get_by_role("link", name="Models").click()
     page.get_by_label("Any other model").fill(" ollama run hf.co/org/big ")
     page.keyboard.press("Enter")
-    chat = card(page, "org/big").get_by_role("button", name="Chat")
+    chat = card(page, "org/big:Q4_K_M").get_by_role("button", name="Chat")
     with page.expect_event("dialog") as question:
         page.once("dialog", lambda dialog: dialog.dismiss())
         chat.click()
     assert question.value.message == "Big. Share it with the mesh?"
-    expect(page.locator("#models-named .card")).to_have_count(0)
+    expect(page.locator(".card", has_text="org/big")).to_have_count(1)
     page.once("dialog", lambda dialog: dialog.accept())
     chat.click()
     expect(page.locator("#prompt")).to_be_visible()
@@ -114,78 +144,90 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
 
 
 @pytest.mark.slow
-def test_an_embedding_model_is_listed_and_can_be_deleted(url, opened):
+def test_an_embedding_model_is_listed_and_can_be_deleted(table):
     def delete(route):
-        listed["others"] = [one for one in listed["others"] if one["name"] != route.request.post_data_json["model"]]
+        assert route.request.post_data_json == {"model": "Org/Vectors"}
+        table.stored.clear()
+        table.status.local_models.clear()
         route.fulfill(body="")
 
-    vectors = {"name": "org/vectors", "kind": "embed", "size_bytes": 1, "short_name": "", "can_be_deleted": True}
-    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True, "others": [vectors]}
-    page = opened(url)
-    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    page = table.page
+    table.stored.append(files("Org/Vectors"))
     page.route("**/api/delete", delete)
     page.on("dialog", lambda dialog: dialog.accept())
     page.get_by_role("link", name="Models").click()
-    expect(card(page, "org/vectors")).to_contain_text("For embeddings")
-    card(page, "org/vectors").get_by_role("button", name="Delete").click()
-    expect(card(page, "org/vectors")).to_have_count(0)
-
-
-@pytest.fixture
-def table(url, opened, service):
-    """The page of a node that may change models, with its ``status`` and its list of ``models`` for a test to set."""
-    status = service.status()
-    service.status = lambda: status
-    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
-    page = opened(url)
-    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
-    page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
-    return SimpleNamespace(page=page, status=status, models=listed["models"])
-
-
-def actions(item):
-    return item.locator(".actions button")
+    expect(card(page, "Org/Vectors")).to_contain_text("For embeddings")
+    card(page, "Org/Vectors").get_by_role("button", name="Delete").click()
+    expect(card(page, "Org/Vectors")).to_have_count(0)
 
 
 @pytest.mark.slow
-def test_each_model_has_its_state_and_its_actions(table):
+def test_each_model_has_one_card_with_its_state_and_its_actions(table):
     def generate(route):
         body = route.request.post_data_json
         loaded.memory_bytes = 0 if body.get("keep_alive") == 0 else 700 << 20
         route.fulfill(json={"done": True})
 
     page = table.page
-    loaded = replace(table.status.local_models[0], name="org/here", node="a", kind="generate", memory_bytes=700 << 20)
-    table.status.local_models += [loaded, replace(loaded, name="org/there", node="b", memory_bytes=0)]
-    table.status.phase = "asleep"
-    own = {"size_bytes": 1 << 20, "disk_bytes": 2 << 20, "command": "", "can_be_deleted": True}
-    for name, state in (("org/here", "downloaded"), ("org/half", "interrupted"), ("earlier", "copied")):
-        table.models.append({"name": name, "state": state, **own})
-    table.models.append({"name": "org/night", "state": "downloaded", "shared_as": "night", **own})
-    table.status.shared_models = [
-        SharedModelStatus(name="night", digest="", size_bytes=1, is_current=False, is_default=False)
-    ]
+    status = table.status
+    loaded = replace(status.local_models[0], name="org/here", node="a", kind="generate", memory_bytes=700 << 20)
+    status.local_models += [loaded, replace(loaded, name="org/there", node="b", memory_bytes=0)]
+    status.local_models.append(replace(loaded, name="org/night", memory_bytes=0))
+    status.phase = "asleep"
+    status.shared_models = [shared("edge-12m", is_current=True), shared("night", is_current=False)]
+    status.shared_models[1].aliases = ["org/night"]
+    status.shared_models.append(shared("large", is_current=False))
+    status.peers[2] = replace(status.peers[2], state="dead", last_seen_s=1, turn_needs={"large": "memory"})
+    table.stored += [files("org/here", packed_bytes=1 << 20), files("org/half", is_interrupted=True)]
+    table.stored += [files("earlier", "peers"), files("org/night")]
     page.route("**/api/generate", generate)
     page.get_by_role("link", name="Models").click()
     expected = {
         "edge-12m": ("Shared by the mesh · asleep until a request needs it", ["Stop sharing", "Load", "Chat"]),
+        "night": ("Shared by the mesh · waiting for its turn", ["Stop sharing", "Load", "Chat"]),
+        "large": ("Shared by the mesh · unavailable without c", ["Stop sharing"]),
         "org/here": ("On this machine · loaded on a, with 700 MiB of memory", ["Delete", "Share", "Unload", "Chat"]),
         "org/there": ("On b", ["Load", "Chat"]),
         "Org/Vectors": ("On c", ["Load"]),
         "org/half": ("Partly downloaded", ["Delete", "Resume"]),
         "earlier": ("Parts from when the mesh shared it", ["Delete"]),
     }
-    expected["org/night"] = expected["edge-12m"]
     expect(page.locator("#models-here .card")).to_have_count(len(expected))
     for name, (place, labels) in expected.items():
         expect(card(page, name).locator(".place")).to_have_text(place)
         expect(actions(card(page, name))).to_have_text(labels)
     expect(card(page, "org/here")).to_contain_text("2 MiB on this disk")
+    expect(page.locator("#model option")).to_have_text(["edge-12m", "large", "night", "org/here", "org/there"])
     for label, place in (("Unload", "On this machine"), ("Load", expected["org/here"][0])):
         card(page, "org/here").get_by_role("button", name=label, exact=True).click()
         expect(card(page, "org/here").locator(".place")).to_have_text(place)
     page.set_viewport_size({"width": 360, "height": 740})
     assert_accessible(page)
+
+
+@pytest.mark.slow
+def test_every_tab_shows_the_progress_of_a_switch_and_nothing_that_is_untrue_meanwhile(table):
+    page = table.page
+    status = table.status
+    table.stored.append(files("org/big"))
+    amounts = {"done_bytes": 1 << 20, "total_bytes": 4 << 20, "waiting_for": ["b"]}
+    status.switch = SwitchStatus(model="big", previous="edge-12m", by="b", stage="preparing", **amounts)
+    page.get_by_role("link", name="Models").click()
+    expect(card(page, "org/big").locator(".step")).to_have_text("Copying to the other nodes: 1 MiB of 4 MiB")
+    page.get_by_role("link", name="Mesh", exact=True).click()
+    expect(page.locator("#switch")).to_have_text("Switching to big. Copying to the other nodes (b): 1 MiB of 4 MiB")
+    assert_accessible(page)
+    status.switch = replace(status.switch, stage="draining", total_bytes=0)
+    status.serving = replace(status.serving, ready=False, reason="the mesh is switching")
+    expect(page.locator("#switch")).to_contain_text("Waiting for running requests (b)")
+    expect(page.locator("#mesh-models .place").first).to_have_text("Shared by the mesh · loaded")
+    for line in ("#model-line", "#legend", "#agreement"):
+        expect(page.locator(line)).to_be_hidden()
+    status.switch = replace(status.switch, stage="held")
+    expect(page.locator("#switch")).to_be_hidden()
+    expect(page.locator("#legend")).to_be_visible()
+    page.get_by_role("link", name="Models").click()
+    expect(card(page, "org/big").locator(".step")).to_be_empty()
 
 
 @pytest.mark.slow
@@ -196,7 +238,7 @@ def test_sharing_begins_and_ends_only_after_a_question(table):
 
     page = table.page
     changes = []
-    table.models.append({"name": "org/big", "state": "downloaded", "size_bytes": 1, "command": ""})
+    table.stored.append(files("org/big"))
     page.route("**/mesh/model", change)
     page.get_by_role("link", name="Models").click()
     for name, label in (("org/big", "Share"), ("edge-12m", "Stop sharing")):
@@ -209,9 +251,12 @@ def test_sharing_begins_and_ends_only_after_a_question(table):
 
 
 @pytest.mark.slow
-def test_an_error_goes_when_its_cause_does(table, opened):
+@pytest.mark.parametrize("cause", ["an absent node", "another model", "something that the node does not report"])
+def test_an_error_goes_when_its_cause_does(table, opened, cause):
     page = table.page
-    table.status.peers[2].state = "dead"
+    status = table.status
+    status.peers[2].state = "dead"
+    status.local_models.append(replace(status.local_models[0], name="org/other", memory_bytes=1 << 30))
     page.route(
         "**/api/generate", lambda route: route.fulfill(status=503, json={"error": "start c with `meshmoe start`"})
     )
@@ -222,7 +267,14 @@ def test_an_error_goes_when_its_cause_does(table, opened):
     for _ in range(2):
         page.wait_for_event("response", lambda response: response.url.endswith("/mesh/status"))
     expect(problem).not_to_be_empty()
-    table.status.peers[2].state = "alive"
+    if cause == "an absent node":
+        status.peers[2].state = "alive"
+    elif cause == "another model":
+        status.local_models[1].memory_bytes = 0
+    else:
+        page.get_by_role("link", name="New chat").click()
+        expect(page.locator("#prompt")).to_be_visible()
+        page.get_by_role("link", name="Models").click()
     expect(problem).to_be_empty()
     assert "503" in opened.problems.pop()
 

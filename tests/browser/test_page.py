@@ -31,7 +31,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("3 nodes: a alive, b alive, c alive"))
     expect(page.locator("#graph canvas").first).to_be_visible()
     expect(page.locator("#nodes")).to_contain_text("500 Mbit/s")
-    expect(page.locator("#local-models tbody td")).to_contain_text(["Org/Vectors", "embeddings", "c", "3 MiB"])
+    expect(page.locator("#mesh-models tbody td")).to_contain_text(["Org/Vectors", "embeddings", "On c", "3 MiB"])
     expect(page.locator("#groups li")).to_contain_text(["b (40 %) compute layers 0-1 as a group, 1.50×", "2.5 s", "c:"])
     expect(page.locator("#groups .word-warn")).to_have_text("No tensor parallelism with c: open TCP port 7")
     expect(page.locator("#legend")).to_contain_text("1 missing")
@@ -395,10 +395,11 @@ def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: O
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     assert page.locator(".scroll").evaluate_all(OVERFLOW) == [0, 0]
+    expect(page.locator("#mesh-models")).to_be_visible()
     labels = page.locator(".mesh td").evaluate_all(
         "cells => cells.map((td) => getComputedStyle(td, ':before').content)"
     )
-    assert {'"round trip"', '"capacity used"', '"in memory"'} < set(labels)
+    assert {'"round trip"', '"capacity used"', '"where"'} < set(labels)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import psutil
 import pytest
 from playwright.sync_api import expect
 
+from meshmoe.core.token import PREFIX
 from meshmoe.core.units import parse_memory_size
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.lab.models.tiny_irregular import IRREGULAR
@@ -26,7 +27,7 @@ NAME = "Org/Tiny"
 
 @pytest.fixture
 def laptop(monkeypatch):
-    """A ``machine`` without models, and a ``hub`` that has `NAME`."""
+    """A ``machine`` without models, and a ``hub`` that has `NAME`. A further machine needs ``environment``."""
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # short, because it gets a socket
         monkeypatch.setitem(IRREGULAR, "qwen3_moe", {"moe_intermediate_size": 512})  # large enough to be packed
@@ -34,7 +35,7 @@ def laptop(monkeypatch):
         environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)
-        yield SimpleNamespace(machine=machine, hub=hub)
+        yield SimpleNamespace(machine=machine, hub=hub, environment=environment, stack=stack)
 
 
 def models_page(opened, machine):
@@ -76,7 +77,7 @@ def test_a_pasted_address_is_downloaded_and_its_sizes_and_requests_are_the_real_
     expect(page.locator("#model-line")).to_contain_text("no model is shared")
     expect(page.get_by_role("img", name="Tokens/s of all requests")).to_have_accessible_name(re.compile(": now"))
     expect(page.locator("#charts")).not_to_contain_text("no request has finished yet")
-    in_table = size_in(page.locator("#local-models td").last, r"([\d.]+ \w+)")
+    in_table = size_in(page.locator("#mesh-models .place"), r"with ([\d.]+ \w+) of memory")
 
     page.get_by_role("link", name="Models").click()
     on_card = size_in(card(page, NAME).locator(".place"), r"with ([\d.]+ \w+) of memory")
@@ -105,8 +106,55 @@ def test_the_model_that_a_node_began_with_can_be_deleted_after_a_switch(opened, 
     page.route("**/mesh/models/*First", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
     press(page, NAME, "Share")
     expect(card(page, "Tiny")).to_contain_text("Shared by the mesh · loaded")
-    press(page, "Org/First", "Stop sharing")  # shared models take turns until then
+    press(page, "First", "Stop sharing")  # shared models take turns until then
     press(page, "Org/First", "Delete")
     expect(card(page, "Org/First")).to_have_count(0)
     assert "First" not in laptop.machine.type("meshmoe list")
     assert len(list((laptop.machine.home / "data").rglob("*.safetensors"))) == 1
+
+    page.get_by_label("Any other model").fill("https://huggingface.co/Org/First")
+    page.keyboard.press("Enter")
+    expect(page.get_by_label("Any other model")).to_be_empty()
+    expect(page.locator(".card", has_text="First")).to_have_count(1)
+    press(page, "Org/First", "Share")
+    expect(page.locator(".card", has_text="First").locator(".place")).to_have_text("Shared by the mesh · loaded")
+
+
+def test_shared_models_have_one_card_while_they_wait_sleep_or_lack_a_machine(opened, laptop, tiny):
+    def place(name):
+        return page.locator(".card", has_text=name).locator(".place")
+
+    machine = laptop.machine
+    machine.type(f"meshmoe pull {NAME}")
+    laptop.hub.name = "Org/Night"
+    laptop.hub.directory = tiny(seed=1)
+    machine.type("meshmoe pull Org/Night")
+    machine.type("meshmoe join --no-model --capacity 60% --packed-copy off")
+    token = re.search(rf"{PREFIX}\S+", machine.type("meshmoe token new"))[0]
+    desk = Machine("desk", machine.home.parent / "desk", laptop.environment)
+    laptop.stack.callback(desk.cut_power)
+    desk.type(f"meshmoe join --peer {token} --capacity 60% --packed-copy off")
+    page = models_page(opened, machine)
+    for name in (NAME, "Org/Night"):
+        press(page, name, "Share")
+        expect(place(name[4:])).to_have_text("Shared by the mesh · loaded")
+        expect(page.locator(".card", has_text=name[4:]).get_by_role("button", name="Unload")).to_be_visible()
+    expect(place("Tiny")).to_have_text("Shared by the mesh · waiting for its turn")
+    page.get_by_role("button", name="Unload").click()
+    expect(place("Night")).to_have_text("Shared by the mesh · asleep until a request needs it")
+
+    page.get_by_role("link", name="Mesh", exact=True).click()
+    expect(page.locator("#nodes td:nth-child(3)")).to_have_text([re.compile(r"[1-9]\d* on disk, in layers")] * 2)
+    expect(page.locator("#legend")).to_contain_text("on disk, while the model sleeps")
+    expect(page.locator("#mesh-models .place")).to_contain_text(["asleep", "waiting for its turn"])
+    expect(page.locator("#view-mesh")).not_to_contain_text("Only laptop has")
+    page.close()
+
+    page = models_page(opened, desk)  # it lacks files that only the laptop has
+    expect(place("Tiny")).to_have_text("Shared by the mesh · waiting for its turn")
+    machine.cut_power()
+    expect(place("Tiny")).to_have_text("Shared by the mesh · unavailable without laptop")
+    expect(place("Night")).to_have_text("Shared by the mesh · unavailable without laptop")
+    page.get_by_role("link", name="Mesh", exact=True).click()
+    expect(page.locator("#absent")).to_contain_text("laptop is absent: start laptop, with “meshmoe start” there.")
+    opened.hosts.clear()

@@ -6,75 +6,62 @@ pass. Nothing here contacts a hub.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 import trio
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import registry_of, status_for_listing
+from meshmoe.api.models import registry_of
 from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
 from meshmoe.library.inventory import StoredModel, stored_models
 from meshmoe.library.listing import ModelRow, list_models
-from meshmoe.library.matching import NAME_CHARS_MAX, is_among
+from meshmoe.library.matching import NAME_CHARS_MAX, best_match, is_among
 from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
-from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as
+from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.local.download import pullable_name
 from meshmoe.node.local.usage import read_usage
-from meshmoe.status.schema import ModelStatus, NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 _OUTLINES_MAX = 256
+_NAMED_MAX = 16
 
 _OURS = ("fetched", "created", "peers")
 """The places from which ``/api/delete`` deletes."""
 
-type _State = Literal["served", "downloaded", "interrupted", "copied", "missing"]
 
+class ModelChoice(ModelRow, kw_only=True):
+    """A row of the ``catalog`` of ``GET /mesh/models``, with all that the page needs to offer its actions.
 
-class ModelChoice(msgspec.Struct, kw_only=True):
-    """A model in ``GET /mesh/models``.
+    The ``place`` of a missing model is ``recommended``, or ``named`` if only the request's query names it.
 
     Attributes:
-        name: The name for ``/api/pull``, ``POST /mesh/model`` and ``GET /mesh/models/NAME``.
-        state: ``served`` by the mesh, ``downloaded`` to this machine, ``interrupted`` while it was being downloaded,
-            ``copied`` in part from the mesh when that shared it, or ``missing`` and recommended.
-        size_bytes: The size of its weights, or of the download.
-        disk_bytes: What it takes on this machine's disk, with its packed copy; 0 if that is not known.
-        command: The command that switches the mesh to it.
-        shared_as: Its name among the status's ``shared_models``, if it is downloaded and waits for its turn.
-        short_name, description: Empty unless it is recommended.
-        can_be_deleted: Whether it is one of meshmoe's own downloads, which ``/api/delete`` deletes.
+        description: Empty unless it is recommended.
+        command: The command that resumes its download, or switches the mesh to it.
+        asked_as: Those of the query's ``name`` values that mean it, as ``/api/pull`` reads them.
+        can_be_deleted: Whether it is in one of meshmoe's own places, from which ``/api/delete`` deletes.
+        can_be_shared: Whether this machine has all that ``POST /mesh/model`` needs, and it is not shared yet.
+        has_estimate: Whether ``GET /mesh/models/NAME`` describes it.
+        is_switch_target: Whether the status's ``switch`` is to this model.
     """
 
-    name: str
-    state: _State
-    size_bytes: int
-    command: str
-    disk_bytes: int = 0
-    shared_as: str = ""
-    short_name: str = ""
     description: str = ""
+    command: str = ""
+    asked_as: list[str] = msgspec.field(default_factory=list)
     can_be_deleted: bool = False
-
-
-class OtherModel(msgspec.Struct, kw_only=True):
-    """An embedding or reranking model on this machine, in the list ``others``. The fields are as in `ModelChoice`."""
-
-    name: str
-    kind: str
-    size_bytes: int
-    short_name: str
-    can_be_deleted: bool
-    disk_bytes: int = 0
+    can_be_shared: bool = False
+    has_estimate: bool = False
+    is_switch_target: bool = False
 
 
 class ModelEstimate(msgspec.Struct, kw_only=True):
@@ -104,9 +91,6 @@ class _Files(msgspec.Struct, frozen=True):
     path: Path
     size_bytes: int
     stamp: str
-    is_download: bool = False
-    kind: str = "generate"
-    short_name: str = ""
 
 
 class ModelChoices:
@@ -120,10 +104,6 @@ class ModelChoices:
 
     async def on_disk(self, request: Request) -> dict[str, _Files]:
         """Return the models that generate text, by name: the node's local models, and the mesh's earlier ones."""
-        return {name: one for name, one in (await self.all_on_disk(request)).items() if one.kind == "generate"}
-
-    async def all_on_disk(self, request: Request) -> dict[str, _Files]:
-        """Like `on_disk`, but with the models of all kinds."""
         registry = registry_of(request)
         if registry.host is None:
             return {}
@@ -135,17 +115,8 @@ class ModelChoices:
 
         def scan() -> dict[str, _Files]:
             catalog.added = [Path(path) for path in read_usage(state_dir).paths]
-            found = {
-                entry.name: _Files(
-                    entry.path,
-                    entry.weights.size_bytes,
-                    entry.stamp,
-                    entry.place in _OURS,
-                    entry.kind,
-                    entry.short_name,
-                )
-                for entry in catalog.scan().values()
-            }
+            entries = [entry for entry in catalog.scan().values() if entry.kind == "generate"]
+            found = {entry.name: _Files(entry.path, entry.weights.size_bytes, entry.stamp) for entry in entries}
             for known in reversed(history.models):
                 path = Path(known.path)
                 if known.has_files() and not any(one.path in (path, path.parent) for one in found.values()):
@@ -199,128 +170,58 @@ def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
 
 
 async def list_choices(request: Request) -> JsonResponse:
-    """Answer ``GET /mesh/models``. ``may_change`` says whether this client may download models and switch to them."""
-    served = request.app.state.feed.status().model
-    mesh_names = _mesh_names(request)
-    models = []
-    if served is not None:
-        recommended = next((model for model in RECOMMENDED if is_among(model.hub_name, mesh_names)), None)
-        models.append(_choice(served.name, "served", served.trunk_bytes + served.expert_bytes_total, recommended))
-    everything = await request.app.state.choices.all_on_disk(request)
-    on_disk = {name: files for name, files in everything.items() if files.kind == "generate"}
-    others = [_other(name, files) for name, files in sorted(everything.items()) if name not in on_disk]
-    # After an update, the mesh serves NAME@COMMIT, and NAME is the new revision.
-    updated = {name.partition("@")[0] for name in on_disk if "@" in name and is_among(name, mesh_names)}
-    for name, files in sorted(on_disk.items()):
-        if name in updated or not is_among(name, mesh_names):
-            choice = _choice(name, "downloaded", files.size_bytes, recommended_as(name))
-            choice.short_name = files.short_name or choice.short_name
-            choice.can_be_deleted = files.is_download
-            choice.shared_as = _shared_name(request, files)
-            if name in updated:
-                choice.description = "Newer than the revision in use"
-            models.append(choice)
-    stored = await request.app.state.choices.stored(request)
-    entries: list[ModelChoice | OtherModel] = [*models, *others]
-    for listed in entries:
-        listed.disk_bytes = _disk_bytes_of(listed.name, everything.get(listed.name), served, stored)
-    leftovers = _leftovers(stored, [*mesh_names, *everything])
-    models += leftovers
-    models += [
-        _choice(model.hub_name, "missing", round(1e9 * model.download_gb), model)
-        for model in RECOMMENDED
-        if not any(
-            is_among(name, [*mesh_names, *on_disk, *(one.name for one in leftovers)])
-            for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}")
-        )
-    ]
-    catalog = await _catalog(request, stored)
-    return JsonResponse(
-        {"catalog": catalog, "models": models, "others": others, "may_change": may_change_models(request)}
-    )
-
-
-async def _catalog(request: Request, stored: list[StoredModel]) -> list[dict[str, object]]:
-    """List every `ModelRow`, and then the recommended models that are missing, with what the page may do with each."""
-    rows = list_models(await status_for_listing(request), stored, request.app.state.downloads.values())
-    rows = [row for row in rows if row.is_offered or row.place not in ("bundled", "packed")]
-    names = [_names_of(row) for row in rows]
+    """Answer ``GET /mesh/models?name=``. ``may_change`` says whether this client may download and share models."""
+    choices: ModelChoices = request.app.state.choices
+    await registry_of(request).refresh()
+    stored = await choices.stored(request)
+    on_disk = await choices.on_disk(request)
+    status: NodeStatus = request.app.state.service.status()
+    listed = list_models(status, stored, request.app.state.downloads.values())
+    rows = [_choice(row, on_disk) for row in listed if row.is_offered or row.place not in ("bundled", "packed")]
+    if status.switch is not None and (target := _row_of(status.switch.model, rows)) is not None:
+        target.is_switch_target = True
     for model in RECOMMENDED:
-        if not any(_is_recommended(model, own) for own in names):
+        if not any(_is_recommended(model, row) for row in rows):
             size_bytes = round(1e9 * model.download_gb)
-            rows.append(ModelRow(model.name, model.hub_name, "", "", size_bytes, kind="generate", state="missing"))
-    return [msgspec.structs.asdict(row) | _actions(row) for row in rows]
+            rows.append(_choice(ModelRow(model.name, model.hub_name, "recommended", "", size_bytes, state="missing")))
+    for name in request.query_params.getlist("name")[:_NAMED_MAX]:
+        on_hub = str(pullable_name(name) or name[:NAME_CHARS_MAX])
+        if (row := _row_of(on_hub, rows)) is None:
+            row = _choice(ModelRow(name[:NAME_CHARS_MAX], on_hub, "named", "", 0, state="missing"))
+            rows.append(row)
+        row.asked_as.append(name)
+    return JsonResponse({"catalog": rows, "may_change": may_change_models(request)})
+
+
+def _choice(row: ModelRow, on_disk: Collection[str] = ()) -> ModelChoice:
+    model = next((one for one in RECOMMENDED if _is_recommended(one, row)), None)
+    is_here = row.full_name in on_disk and row.shared is None and not row.is_interrupted
+    is_open = row.shared is not None and row.shared.is_current and row.state in ("loaded", "asleep")
+    return ModelChoice(
+        **msgspec.structs.asdict(row),
+        description="" if model is None else model.description,
+        command=f"meshmoe {'pull' if row.is_interrupted else 'model use'} {system.shell_word(row.name)}",
+        can_be_deleted=row.place in _OURS and row.state != "downloading",
+        can_be_shared=is_here,
+        has_estimate=is_here or row.place == "recommended" or is_open,
+    )
 
 
 def _names_of(row: ModelRow) -> list[str]:
     return [row.name, row.full_name, *(row.shared.aliases if row.shared is not None else ())]
 
 
-def _is_recommended(model: RecommendedModel, names: list[str]) -> bool:
-    return any(is_among(name, names) for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}"))
+def _is_recommended(model: RecommendedModel, row: ModelRow) -> bool:
+    return any(is_among(name, _names_of(row)) for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}"))
 
 
-def _actions(row: ModelRow) -> dict[str, object]:
-    model = next((one for one in RECOMMENDED if _is_recommended(one, _names_of(row))), None)
-    verb = "pull" if row.is_interrupted else "model use"
-    return {
-        "description": "" if model is None else model.description,
-        "command": f"meshmoe {verb} {system.shell_word(row.name)}",
-        "can_be_deleted": row.place in _OURS and row.state != "downloading",
-    }
-
-
-def _shared_name(request: Request, files: _Files) -> str:
-    """Return the name under which the mesh shares some files, or an empty string."""
-    for shared in request.app.state.feed.status().shared_models:
-        known = request.app.state.service.switcher.history.of_digest(shared.digest)
-        if known is not None and files.path in (Path(known.path), Path(known.path).parent):
-            return str(shared.name)
-    return ""
-
-
-def _disk_bytes_of(name: str, files: _Files | None, served: ModelStatus | None, stored: list[StoredModel]) -> int:
-    """Return the disk space of a listed model, which has ``files`` unless it is the ``served`` one."""
-    path = served.path if served is not None and name == served.name else str(files.path) if files else None
-    own = [one for one in stored if one.path == path] or [one for one in stored if one.full_name == name]
-    return own[0].size_bytes + own[0].packed_bytes if own else 0
-
-
-def _leftovers(stored: list[StoredModel], listed: list[str]) -> list[ModelChoice]:
-    """List what takes disk space and cannot be run here: interrupted downloads, and weights that peers have sent."""
-    found = []
-    for one in stored:
-        if (one.is_interrupted or one.place == "peers") and not is_among(one.full_name, listed):
-            state: _State = "interrupted" if one.is_interrupted else "copied"
-            choice = _choice(one.full_name, state, one.size_bytes, recommended_as(one.full_name))
-            choice.command = f"meshmoe {'pull' if one.is_interrupted else 'rm'} {system.shell_word(one.name)}"
-            choice.disk_bytes = one.size_bytes + one.packed_bytes
-            choice.can_be_deleted = True
-            found.append(choice)
-    return found
-
-
-def _other(name: str, files: _Files) -> OtherModel:
-    return OtherModel(
-        name=name,
-        kind=files.kind,
-        size_bytes=files.size_bytes,
-        short_name=files.short_name,
-        can_be_deleted=files.is_download,
-    )
-
-
-def _mesh_names(request: Request) -> list[str]:
-    registry = registry_of(request)
-    return [registry.mesh.model_name] if registry.host is None else registry.mesh_names()
-
-
-def _choice(name: str, state: _State, size_bytes: int, model: RecommendedModel | None) -> ModelChoice:
-    command = f"meshmoe model use {system.shell_word(name if model is None else model.name)}"
-    choice = ModelChoice(name=name, state=state, size_bytes=size_bytes, command=command)
-    if model is None:
-        return choice
-    return msgspec.structs.replace(choice, short_name=model.name, description=model.description)
+def _row_of(name: str, rows: Sequence[ModelChoice]) -> ModelChoice | None:
+    """Return the row that a name selects. A missing model has only its exact names."""
+    if (exact := next((row for row in rows if is_among(name, _names_of(row))), None)) is not None:
+        return exact
+    present = [row for row in rows if row.state != "missing"]
+    found = best_match(name, [[row.full_name] for row in present], is_strict=True)
+    return None if found is None else present[found[0]]
 
 
 async def one_choice(request: Request) -> JsonResponse:

@@ -1,9 +1,9 @@
 // One model in the models view: where it is, whether it is loaded, how it would do on this mesh, and its actions.
 
+import { STAGES, isSwitching, placeOf, setProgress, stepOf } from "./catalog.js";
 import { ask, call, errorIn, isUnreachable, lines, post, reason } from "./feed.js";
 import { button, copyText, element, sentence, setText, size, three } from "./format.js";
 
-const STAGES = { checking: "Checking the files", preparing: "Copying to the other nodes", draining: "Waiting for running requests", loading: "Loading" };
 const PURPOSES = { embed: "For embeddings, through the API", rerank: "For reranking, through the API" };
 const RETRY_MS = 1000;
 const STALLED_MS = 10_000;
@@ -27,27 +27,43 @@ export class Card {
     ] });
   }
 
-  /** Show a row of `Models.rows`. An error stays only as long as the `circumstances` in which it has happened. */
+  /** Show a row of the catalog. An error stays only as long as the `circumstances` in which it has happened. */
   show(model, circumstances) {
+    const { node, switch: change } = this.view.status;
     this.model = model;
-    setText(this.title, model.short_name || model.name);
+    setText(this.title, model.name);
     if (model.kind in PURPOSES) setText(this.facts, PURPOSES[model.kind]);
-    this.facts.hidden = !(model.kind in PURPOSES) && !this.canEstimate;
-    setText(this.about, [model.description, amountOf(model), model.short_name && model.name].filter(Boolean).join(" · "));
-    setText(this.place, placeOf(model));
-    this.item.classList.toggle("served", model.isShared || model.loaded.length > 0);
-    const now = JSON.stringify([circumstances, model.state, model.isShared, model.loaded.map(({ node }) => node)]);
-    if (this.failedIn === null) this.failedIn = now;
-    if (this.failedIn !== now && !this.running) setText(this.problem, "");
+    this.facts.hidden = !(model.kind in PURPOSES) && !model.has_estimate;
+    setText(this.about, [model.description, amountOf(model), model.full_name !== model.name && model.full_name].filter(Boolean).join(" · "));
+    setText(this.place, placeOf(model, node));
+    this.item.classList.toggle("served", Boolean(model.shared) || model.state === "loaded");
+    if (this.failedIn === null) this.failedIn = circumstances;
+    if (this.failedIn !== circumstances) this.forgetProblem();
+    if (!this.running) this.followSwitch(model.is_switch_target && isSwitching(this.view.status) && change);
     this.showActions();
   }
 
-  get canEstimate() {
-    return ["served", "downloaded", "missing"].includes(this.model.state) && !(this.model.kind in PURPOSES);
+  forgetProblem() {
+    if (!this.running) setText(this.problem, "");
+  }
+
+  /** Show the progress of a switch to this model that was started elsewhere, or else take that away. */
+  followSwitch(change) {
+    if (change) this.showStep(STAGES[change.stage], change.done_bytes, change.total_bytes);
+    else if (!this.progress.hidden || this.model.state === "downloading" || this.model.nodes.length) setText(this.step, "");
+    this.progress.hidden = !change;
+  }
+
+  /** The name by which requests and the chat's menu know the model. */
+  get name() {
+    return this.model.shared?.name ?? this.model.copies[0]?.name ?? this.model.full_name;
   }
 
   async estimate() {
-    this.fit = await call(`mesh/models/${encodeURIComponent(this.model.name)}`).catch((error) => ({ fits: null, verdict: reason(error) }));
+    const refused = (error) => error.status !== 404 && { fits: null, verdict: reason(error) };
+    const fit = await call(`mesh/models/${encodeURIComponent(this.name)}`).catch(refused);
+    if (!fit) return; // it has just been deleted, or its turn has ended
+    this.fit = fit;
     const { fits, fits_here: fitsHere, verdict, context_tokens: context, is_context_known: isKnown, tokens_per_s: speed } = this.fit;
     const facts = [
       context && `context of ${isKnown ? "" : "up to "}${context.toLocaleString("en")} tokens`,
@@ -68,25 +84,25 @@ export class Card {
   }
 
   idleActions() {
-    const { state, command, kind, isShared, nodes, loaded, can_be_deleted: canBeDeleted } = this.model;
+    const { state, place, command, kind, shared, copies, can_be_deleted: canBeDeleted, can_be_shared: isSharable } = this.model;
     const { mayChange, canShare } = this.view;
     const fits = this.fit?.fits !== false;
     const generates = !(kind in PURPOSES);
-    const isUsable = isShared || nodes.length > 0;
-    const isSharable = state === "downloaded" && generates && !isShared;
+    const isShared = Boolean(shared);
+    const isUsable = (isShared || copies.length > 0) && state !== "unavailable";
     const action = (isOffered, label, work, className) => isOffered && button(label, () => this.act(work), className);
     const copy = button("Copy", () => copyText(command, copy));
     return [
       ...(!mayChange && command && !isShared ? [element("code", { text: command }), copy] : []),
       action(mayChange && canBeDeleted && !isShared, "Delete", () => this.delete()),
-      action(state === "named", "Dismiss", () => this.view.dropNamed(this.model.name)),
-      action(mayChange && ["named", "missing"].includes(state), "Download", () => this.download()),
+      action(place === "named", "Dismiss", () => this.view.dismiss(this)),
+      action(mayChange && state === "missing", "Download", () => this.download()),
       action(mayChange && state === "interrupted", "Resume", () => this.download(), "primary"),
-      action(mayChange && state === "missing" && (fits || this.fit.fits_here), "Download and use", () => this.download().then(() => this.use()), "primary"),
+      action(mayChange && place === "recommended" && (fits || this.fit.fits_here), "Download and use", () => this.download().then(() => this.use()), "primary"),
       action(mayChange && isShared, "Stop sharing", () => this.stopSharing()),
       action(mayChange && isSharable && fits && canShare, "Share", () => this.share()),
-      action(isUsable && !loaded.length, "Load", () => this.load()),
-      action(loaded.length > 0, "Unload", () => this.unload()),
+      action(isUsable && !["loaded", "loading"].includes(state), "Load", () => this.load()),
+      action(state === "loaded", "Unload", () => this.unload()),
       action(generates && (isUsable || (mayChange && isSharable)), "Chat", () => this.use(), "primary"),
     ].filter(Boolean);
   }
@@ -104,25 +120,26 @@ export class Card {
       if (error.name === "AbortError") last = "Paused.";
       else failure = error;
     }
-    await this.view.refresh(); // what the work has changed is no reason to take its error away
+    await this.view.catalog.refresh(); // what the work has changed is no reason to take its error away
     this.running = null;
     this.progress.hidden = true;
     setText(this.step, last);
     setText(this.problem, failure ? sentence(reason(failure)).replace(/`([^`]*)`/g, "“$1”") : "");
     this.failedIn = failure && isUnreachable(failure) ? "unreachable" : null;
     this.showActions();
-    if (!this.view.isLost) this.view.arrange();
+    this.view.arrange();
   }
 
   /** Download the model. Another tab may be doing that, and a paused download takes the node a moment to end. */
-  async download() {
-    const { name } = this.model;
+  async download(name = this.model.name) {
     this.isDownloading = true;
     this.showStep("Starting the download");
+    await this.view.cardOf(name);
     while (true) {
       try {
-        await this.pull();
-        return this.view.dropNamed(name);
+        await this.pull(name);
+        await this.view.catalog.refresh();
+        return this.view.dropNames(this);
       } catch (error) {
         if (!error.message.includes("is being downloaded already")) throw error;
       }
@@ -131,11 +148,11 @@ export class Card {
     }
   }
 
-  async pull() {
+  async pull(name) {
     let timer;
     let previous = "";
     try {
-      for await (const line of this.stream("api/pull", { model: this.model.short_name || this.model.name })) {
+      for await (const line of this.stream("api/pull", { model: name })) {
         if (line.status === "success") return;
         if (JSON.stringify(line) === previous) continue; // it only keeps the connection alive
         previous = JSON.stringify(line);
@@ -154,9 +171,9 @@ export class Card {
   /** Chat with the model: where it is if it fits, and otherwise after sharing it, if the user agrees. */
   async use() {
     this.isDownloading = false;
-    if (this.model.isShared || !this.view.mayChange) return this.view.onChosen(this.model.name);
+    if (this.model.shared || !this.view.mayChange) return this.view.onChosen(this.name);
     this.showStep(STAGES.checking);
-    const { model, place, text } = await call("mesh/place", "POST", { model: this.model.name });
+    const { model, place, text } = await call("mesh/place", "POST", { model: this.name });
     if (place === "mesh") {
       if (confirm(`${text}. Share it with the mesh?`)) this.view.onChosen(await this.switch(model));
     } else if (place !== "nowhere" || confirm(`${text}. Try to page it from disk, which is slow?`)) {
@@ -166,7 +183,7 @@ export class Card {
 
   /** Have the node load the model, or unload it if `keepAlive` is 0. */
   keep(keepAlive) {
-    return call("api/generate", "POST", { model: this.model.name, keep_alive: keepAlive, stream: false });
+    return call("api/generate", "POST", { model: this.name, keep_alive: keepAlive, stream: false });
   }
 
   async load() {
@@ -177,9 +194,9 @@ export class Card {
   async unload() {
     this.showStep("Unloading");
     await this.keep(0);
-    await this.view.refresh();
-    if (!this.model.loaded.length) return;
-    throw new Error(this.model.isShared && !this.view.status.serving.active
+    await this.view.catalog.refresh();
+    if (this.model.state !== "loaded") return;
+    throw new Error(this.model.shared && !this.view.status.serving.active
       ? "It was shared to stay loaded. Stop sharing it to free its memory"
       : "It is still loaded, because it is answering requests or another machine has loaded it");
   }
@@ -187,18 +204,18 @@ export class Card {
   async delete() {
     if (!confirm(`Delete ${this.title.textContent} from this machine’s disk?`)) return;
     this.showStep("Deleting");
-    await ask("api/delete", { ...post({ model: this.model.name }), method: "DELETE" });
+    await ask("api/delete", { ...post({ model: this.name }), method: "DELETE" });
   }
 
   async share() {
     const question = `Share ${this.title.textContent} with the mesh? The other machines copy parts of it, and it becomes everybody’s default model.`;
-    if (confirm(question)) await this.switch(this.model.name);
+    if (confirm(question)) await this.switch(this.name);
   }
 
   async stopSharing() {
     if (!confirm(`Stop sharing ${this.title.textContent}, for everybody who uses the mesh? Its files stay.`)) return;
     this.showStep("Ending the sharing");
-    await call("mesh/model", "DELETE", { name: this.model.shared_as || this.model.name });
+    await call("mesh/model", "DELETE", { name: this.name });
   }
 
   /** Share a model, which sleeps when it is idle. Returns its name in the mesh. */
@@ -223,25 +240,14 @@ export class Card {
   }
 
   showStep(words, doneBytes = 0, totalBytes = 0) {
-    const isCounted = doneBytes < totalBytes;
     this.progress.hidden = false;
-    if (isCounted) this.progress.value = doneBytes / totalBytes;
-    else this.progress.removeAttribute("value");
-    setText(this.step, isCounted ? `${words}: ${size(doneBytes)} of ${size(totalBytes)}` : `${words} …`);
+    setProgress(this.progress, doneBytes, totalBytes);
+    setText(this.step, stepOf(words, doneBytes, totalBytes));
     this.showActions();
   }
 }
 
 function amountOf({ state, size_bytes: bytes, disk_bytes: diskBytes }) {
-  if (state === "missing") return `${bytes / 1e9} GB to download`;
+  if (state === "missing") return bytes && `${bytes / 1e9} GB to download`;
   return diskBytes ? `${size(diskBytes)} on this disk` : bytes && size(bytes);
-}
-
-/** Say where a model is, and whether it is loaded. */
-function placeOf({ state, isShared, isServed, nodes, loaded }) {
-  if (isShared && !isServed) return "Shared by the mesh · not serving now";
-  const inMemory = loaded.map(({ node, memory_bytes: bytes }) => (node ? `loaded on ${node}, with ${size(bytes)} of memory` : "loaded"));
-  if (isShared) return `Shared by the mesh · ${inMemory.join(" · ") || "asleep until a request needs it"}`;
-  const here = { interrupted: "Partly downloaded", copied: "Parts from when the mesh shared it" }[state];
-  return [here, nodes.length && `On ${nodes.join(", ")}`, ...inMemory].filter(Boolean).join(" · ");
 }

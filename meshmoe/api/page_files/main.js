@@ -3,6 +3,7 @@
 // The addresses are #chat for a new conversation, #chat/ID, #models and #mesh.
 
 import { redeemSecret, resumeAccess, signIn, signOut } from "./access.js";
+import { Catalog, isSwitching } from "./catalog.js";
 import { Chat } from "./chat/chat.js";
 import { History } from "./chat/history.js";
 import { follow, isUnreachable, reason } from "./feed.js";
@@ -11,7 +12,6 @@ import { showMesh } from "./mesh/mesh.js";
 import { Models } from "./models.js";
 
 const VIEWS = ["chat", "models", "mesh"];
-const SWITCHING = ["checking", "preparing", "draining", "loading"];
 const DISCARD_MS_MAX = 5000; // a node that hangs must not keep anybody signed in
 
 const find = (id) => document.getElementById(id);
@@ -32,7 +32,12 @@ const chats = new History(find("chats"), find("chats-problem"), find("sign-out")
   if (id === chat.open.id) chat.open.sync();
 });
 const chat = new Chat(document, showConversation);
-const models = new Models(document, (name) => {
+const catalog = new Catalog((hasMeshChanged) => {
+  models.arrange();
+  if (viewNow() === "models") models.estimate(hasMeshChanged);
+  if (viewNow() === "mesh") drawMesh();
+});
+const models = new Models(document, catalog, (name) => {
   chat.visit("");
   chat.choose(name);
   location.hash = "#chat";
@@ -62,7 +67,8 @@ function route() {
   for (const link of document.querySelectorAll("[data-view]")) link.ariaCurrent = link.dataset.view === view ? "page" : null;
   find("menu").ariaExpanded = "false";
   if (view === "chat" || !chat.open) chat.visit(id);
-  models.forget();
+  catalog.forget();
+  models.setShown(view === "models");
   showView();
   showConversation(chat.open);
   if (view === "chat" && !id) find("prompt").focus();
@@ -76,6 +82,7 @@ function showStatus(status) {
   find("node-name").textContent = status.node;
   find("key-form").hidden = true;
   chat.showStatus(status);
+  models.take(status);
   showView();
 }
 
@@ -87,8 +94,12 @@ function showFailure(error) {
 }
 
 function showView() {
-  if (latest && !failure && viewNow() === "models") models.show(latest);
-  if (latest && viewNow() === "mesh") showMesh(latest, Boolean(failure) && isUnreachable(failure));
+  if (latest && !failure && viewNow() !== "chat") catalog.follow(latest);
+  if (viewNow() === "mesh") drawMesh();
+}
+
+function drawMesh() {
+  if (latest) showMesh(latest, catalog.rows ?? [], Boolean(failure) && isUnreachable(failure));
 }
 
 function showState() {
@@ -101,11 +112,12 @@ function showState() {
 }
 
 /** Return the mesh's health as one line, and whether that is good, a warning or bad. */
-function health({ peers, serving, slowdowns, coverage, phase, switch: change }) {
+function health(status) {
+  const { peers, serving, slowdowns, coverage, phase } = status;
   const nodes = `${peers.filter((peer) => peer.state === "alive").length} of ${peers.length} ${peers.length > 1 ? "nodes" : "node"}`;
   const isComplete = coverage && coverage.covered === coverage.total; // then loading only adds copies
   const slowly = slowdowns.some(({ cause }) => cause === "paging") ? "from disk" : "slowly";
-  if (SWITCHING.includes(change?.stage)) return [`switching to ${change.model}`, "warn"];
+  if (isSwitching(status)) return [`switching to ${status.switch.model}`, "warn"];
   if (!serving.ready) return [serving.reason || phase, "bad"];
   if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
   if (phase in RESTING) return [`ready, ${nodes}`, "good"];

@@ -5,15 +5,14 @@ import { call, reason } from "./feed.js";
 import { sentence, setText } from "./format.js";
 
 const PASTED_COMMAND = /^(ollama|meshmoe)\s+(run|pull)\s+/; // the pages of models offer such a line to copy
-const STALE_MS = 10_000; // a terminal may interrupt a download, which the status does not show
 const WITHOUT_PERMISSION = "This page may not download, share or delete models, so it shows the commands to run on the node's machine. "
   + "A page that you open there with “meshmoe open” may.";
 
 export class Models {
   /** `onChosen` is called with the name of a model to chat with. */
-  constructor(root, onChosen) {
+  constructor(root, catalog, onChosen) {
     const find = (id) => root.getElementById(id);
-    this.lists = { here: find("models-here"), named: find("models-named"), missing: find("models-recommended") };
+    this.lists = { here: find("models-here"), named: find("models-named"), recommended: find("models-recommended") };
     this.none = find("models-none");
     this.form = find("pull-form");
     this.field = find("pull-name");
@@ -23,13 +22,13 @@ export class Models {
     });
     this.note = find("models-note");
     this.onChosen = onChosen;
-    this.cards = new Map();
-    this.listed = []; // by the node: those on its disk, and the recommended ones
-    this.named = new Set(); // by the user, until they have been downloaded
+    this.catalog = catalog;
+    this.cards = []; // one for each row of the catalog
+    this.estimated = new Set(); // the cards whose estimates are for the mesh as it is
     this.round = 0;
-    this.forget();
+    this.hasBeenSeen = false;
     // A download ends with its request. A switch goes on without the page.
-    const isDownloading = () => [...this.cards.values()].some((card) => card.running && card.isDownloading);
+    const isDownloading = () => this.cards.some((card) => card.running && card.isDownloading);
     addEventListener("beforeunload", (event) => isDownloading() && event.preventDefault());
   }
 
@@ -37,114 +36,99 @@ export class Models {
     return Boolean(this.status.model) || this.status.peers.length > 1;
   }
 
-  /** Show a status, and fetch the list again if the mesh has changed since it was shown. */
-  show(status) {
+  get mayChange() {
+    return this.catalog.mayChange;
+  }
+
+  /** Take a status. The cards follow it even while another view is shown, because a download may be running. */
+  take(status) {
     this.status = status;
-    const nodes = status.peers.map((peer) => [peer.node, peer.state, peer.read_bytes_per_s > 0]);
-    const mesh = JSON.stringify([status.model?.digest, status.shared_models, status.serving.ready, nodes, status.local_models.map(({ name }) => name)]);
-    if (mesh !== this.mesh) this.refresh().then(() => this.estimate());
-    else if (performance.now() > this.staleMs) this.refresh();
-    else this.arrange();
-    this.mesh = mesh;
+    this.arrange();
   }
 
-  /** Have the next status fetch the list and the estimates. */
-  forget() {
-    this.mesh = "";
-  }
-
-  /** Fetch the list and the status. */
-  async refresh() {
-    this.staleMs = performance.now() + STALE_MS;
-    try {
-      const { models, others, may_change: mayChange } = await call("mesh/models");
-      this.status = await call("mesh/status");
-      this.listed = [...models, ...others];
-      this.mayChange = mayChange;
-      this.isLost = false;
-      this.form.hidden = !mayChange;
-      setText(this.note, mayChange ? "" : WITHOUT_PERMISSION);
-      this.arrange();
-    } catch (error) {
-      this.isLost = true;
-      setText(this.note, sentence(reason(error)));
-      this.forget();
-    }
+  /** Say whether this view is shown. Errors go once the user has seen them and left, because their causes may be gone. */
+  setShown(isShown) {
+    if (this.hasBeenSeen && !isShown) for (const card of this.cards) card.forgetProblem();
+    this.hasBeenSeen = isShown;
   }
 
   /** Estimate one model at a time, because the node reads each model's headers and plans for it. */
-  async estimate() {
+  async estimate(hasMeshChanged) {
+    if (hasMeshChanged) this.estimated = new Set();
     this.round += 1;
-    const { round } = this;
-    for (const card of [...this.cards.values()]) {
-      if (round === this.round && !this.isLost && card.canEstimate) await card.estimate();
+    const { round, estimated } = this;
+    for (const card of this.cards) {
+      if (round !== this.round || this.catalog.failure || !card.model.has_estimate || estimated.has(card)) continue;
+      estimated.add(card);
+      await card.estimate();
     }
   }
 
-  /** Join the node's list with what the status says of all nodes. `loaded` has an entry for each loaded copy. */
-  rows() {
-    const { model: current, phase, serving, node: own, local_models: local, shared_models: shared } = this.status;
-    const rows = new Map(this.listed.map((model) => [model.name, { kind: "generate", state: "downloaded", ...model }]));
-    const unlisted = shared.filter(({ name }) => !this.listed.some((model) => model.shared_as === name));
-    for (const { name, kind = "generate", size_bytes: bytes } of [...unlisted, ...local]) {
-      const isHere = rows.has(name) && rows.get(name).state !== "missing";
-      if (!isHere) rows.set(name, { ...rows.get(name), name, kind, state: "elsewhere", size_bytes: bytes });
-    }
-    const isListed = (name) => [...rows.values()].some((row) => row.name === name || row.short_name === name);
-    for (const name of this.named) if (!isListed(name)) rows.set(name, { name, kind: "generate", state: "named" });
-    return [...rows.values()].map((row) => {
-      const copies = local.filter(({ name }) => name === row.name);
-      const isCurrent = row.name === current?.name;
-      return {
-        ...row,
-        isShared: isCurrent || shared.some(({ name }) => name === (row.shared_as || row.name)),
-        isServed: !isCurrent || serving.ready,
-        nodes: copies.map(({ node }) => (node === own ? "this machine" : node)),
-        loaded: isCurrent && phase !== "asleep" ? [{}] : copies.filter(({ memory_bytes: bytes }) => bytes),
-      };
-    });
-  }
-
+  /** Give each row its card. A name that the user has asked for keeps its card, whichever row it has come to mean. */
   arrange() {
-    if (this.mayChange === undefined) return;
+    const { rows, failure } = this.catalog;
+    if (failure) setText(this.note, sentence(reason(failure)));
+    if (!rows || !this.status || failure) return;
+    setText(this.note, this.mayChange ? "" : WITHOUT_PERMISSION);
+    this.form.hidden = !this.mayChange;
     const { peers, serving } = this.status;
-    const circumstances = [peers.map(({ node, state }) => [node, state]), serving.ready, serving.active > 0];
-    const rows = this.rows();
-    this.cards = new Map(rows.map(({ name }) => [name, this.cards.get(name) ?? new Card(this)]));
-    for (const row of rows) this.cards.get(row.name).show(row, circumstances);
-    for (const [kind, list] of Object.entries(this.lists)) {
-      const items = rows.filter(({ state }) => kind === (state in this.lists ? state : "here")).map(({ name }) => this.cards.get(name).item);
+    const states = rows.map(({ full_name: name, state, copies }) => [name, state, copies.map(({ memory_bytes: bytes }) => bytes > 0)]);
+    const circumstances = JSON.stringify([peers.map(({ node, state }) => [node, state]), serving.ready, serving.active > 0, states]);
+    const unused = new Set(this.cards);
+    const reuse = (matches) => [...unused].find(({ model }) => matches(model));
+    this.cards = rows.map((row) => {
+      const card = reuse((model) => model.asked_as.some((name) => row.asked_as.includes(name)))
+        ?? reuse((model) => model.full_name === row.full_name) ?? new Card(this);
+      unused.delete(card);
+      card.show(row, circumstances);
+      return card;
+    });
+    for (const [place, list] of Object.entries(this.lists)) {
+      const items = this.cards.filter(({ model }) => place === (model.state === "missing" ? model.place : "here")).map(({ item }) => item);
       if (items.length !== list.children.length || items.some((item, i) => item !== list.children[i])) list.replaceChildren(...items);
     }
     this.none.hidden = this.lists.here.children.length > 0;
+  }
+
+  /** Return the card of the model that the node takes a name to mean, if the node answers. */
+  async cardOf(name) {
+    this.catalog.asked.add(name);
+    await this.catalog.refresh();
+    return this.cards.find(({ model }) => model.asked_as.includes(name));
   }
 
   typedName() {
     return this.field.value.trim().replace(PASTED_COMMAND, "");
   }
 
-  /** Download a model by any name. It has a card of its own, and the name stays in the field, until that has succeeded. */
-  getNamed(name) {
+  /** Download a model by any name, which stays in the field until that has succeeded. */
+  async getNamed(name) {
     if (!name) return;
-    for (const earlier of this.named) if (!this.cards.get(earlier)?.running) this.named.delete(earlier); // the user has corrected it
-    this.named.add(name);
-    this.arrange();
-    const card = [...this.cards.values()].find(({ model }) => model.name === name || model.short_name === name);
-    card.item.scrollIntoView({ block: "nearest" });
-    if (!card.running) card.act(() => card.download().then(() => this.dropNamed(name)));
+    for (const card of this.cards) if (!card.running) this.dropNames(card); // the user has corrected them
+    const card = await this.cardOf(name);
+    card?.item.scrollIntoView({ block: "nearest" });
+    if (!card || card.running) return;
+    card.act(async () => {
+      await card.download(name);
+      if (this.typedName() === name) this.form.reset();
+    });
   }
 
-  dropNamed(name) {
-    this.named.delete(name);
-    if (this.typedName() === name) this.form.reset();
+  dropNames(card) {
+    for (const name of card.model.asked_as) this.catalog.asked.delete(name);
+  }
+
+  dismiss(card) {
+    if (card.model.asked_as.includes(this.typedName())) this.form.reset();
+    this.dropNames(card);
   }
 
   /** Offer to share a model that the user has chosen in the chat, if only the whole mesh can hold it. */
   async offerSharing(name) {
     const found = await call("mesh/place", "POST", { model: name }).catch(() => null); // a message to the model reports any problem
     if (found?.place !== "mesh") return;
-    await this.refresh();
-    const card = this.cards.get(name);
+    const card = await this.cardOf(name);
+    this.catalog.asked.delete(name);
     if (!this.mayChange || !card || card.running) return;
     location.hash = "#models";
     card.act(() => card.use());

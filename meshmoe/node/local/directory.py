@@ -315,7 +315,8 @@ class ModelDirectory:
         """Return, for each running or absent member that has any, its local models that no other serving node has."""
         if (network := self._node.network) is None:
             return {}
-        taken = self._index().mesh
+        shared = [name for model in self.shared_status() for name in (model.name, *model.aliases)]
+        taken = Names([*self._index().mesh, *shared])  # what a shared model needs is in `PeerStatus.turn_needs`
         found = network.peers.roster.only_models(network.gossip.view.nodes)
         found = {node: [name for name in names if not taken.takes(name)] for node, names in found.items()}
         return {node: names for node, names in found.items() if names}

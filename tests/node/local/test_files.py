@@ -79,8 +79,8 @@ async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_nam
         client = await client_of(node, mesh)
 
         async def downloaded():
-            models = (await client.get("/mesh/models")).json()["models"]
-            return {model["name"] for model in models if model["state"] == "downloaded"}
+            models = (await client.get("/mesh/models")).json()["catalog"]
+            return {model["name"] for model in models if model["can_be_shared"]}
 
         assert await downloaded() == {"Org/Small", "Org/Cached"}
         assert (await client.get("/mesh/models/Org/Cached")).json()["fits"]
@@ -89,7 +89,9 @@ async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_nam
         switch = await client.post("/mesh/model", json={"name": "Org/Cached"})
         assert json.loads(switch.text.splitlines()[-1]).get("switched"), switch.text
         assert tokens_of(await complete(client, "default")) == expected
-        assert await downloaded() == {"Org/Small", first}
+        assert await downloaded() == {"Org/Small"}
+        rows = (await client.get("/mesh/models")).json()["catalog"]
+        assert [row["state"] for row in rows if row["name"] == first] == ["waiting"]
 
 
 def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, monkeypatch):

@@ -43,7 +43,7 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
         assert mine != small
         assert (await client.post("/mesh/place", json={"path": str(tmp_path / "none")})).status_code == 400
         assert (await client.get("/v1/models/mine")).json()["max_model_len"] == node.models.status()[-1].context_tokens
-        assert "mine" in [model["name"] for model in (await client.get("/mesh/models")).json()["models"]]
+        assert "mine" in [model["name"] for model in (await client.get("/mesh/models")).json()["catalog"]]
         await until(lambda: node.models.default_name == "mine")
         await mesh.remove(node)
 

@@ -60,7 +60,7 @@ async def test_a_model_is_pulled_used_and_deleted_and_only_a_pull_reaches_the_hu
 @in_trio
 async def test_the_page_lists_an_interrupted_download_and_counts_packed_copies(tiny, tmp_path, monkeypatch):
     async def listed():
-        return next((one for one in (await client.get("/mesh/models")).json()["models"] if one["name"] == REPO), None)
+        return next((one for one in (await client.get("/mesh/models")).json()["catalog"] if one["name"] == REPO), None)
 
     models = tmp_path / "data" / "meshmoe" / "models"
     with open_hub(tiny(seed=1)) as hub:
@@ -73,7 +73,11 @@ async def test_the_page_lists_an_interrupted_download_and_counts_packed_copies(t
             async with client.stream("POST", "/api/pull", json={"model": REPO}):
                 await trio.to_thread.run_sync(hub.stalled.wait, 300)
                 assert (await delete()).status_code == 409
-            assert (await listed())["state"] == "interrupted"
+                address = f"https://huggingface.co/{REPO}/tree/main"
+                rows = (await client.get("/mesh/models", params={"name": address})).json()["catalog"]
+                own = [(row["state"], row["asked_as"]) for row in rows if REPO in row["name"]]
+                assert own == [("downloading", [address])]
+            assert (await listed())["is_interrupted"]
             while (deleted := await delete()).status_code == 409:  # until the node has ended the download
                 await trio.sleep(0.05)
             assert (deleted.status_code, await listed()) == (200, None)
@@ -95,8 +99,8 @@ async def test_the_page_lists_an_interrupted_download_and_counts_packed_copies(t
 @in_trio
 async def test_a_model_can_be_deleted_as_soon_as_it_is_no_longer_shared(tiny, tmp_path, monkeypatch):
     async def states():
-        models = (await client.get("/mesh/models")).json()["models"]
-        return {model["name"]: (model["state"], model["shared_as"]) for model in models if "Org" in model["name"]}
+        models = (await client.get("/mesh/models")).json()["catalog"]
+        return {model["full_name"]: model["state"] for model in models if "Org" in model["name"]}
 
     models = tmp_path / "data" / "meshmoe" / "models"
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
@@ -106,7 +110,7 @@ async def test_a_model_can_be_deleted_as_soon_as_it_is_no_longer_shared(tiny, tm
         client = await client_of(await mesh.add("a", None, 1.0, no_model=True, models_dir=models), mesh)
         for name in ("Org/X", "Org/Y"):
             assert '"done":true' in (await client.post("/mesh/model", json={"name": name, "may_sleep": True})).text
-        assert await states() == {"Org/X": ("downloaded", "Org-X"), "Org-Y": ("served", "")}
+        assert await states() == {"Org-X": "waiting", "Org-Y": "loaded"}
         for name in ("Org/X", "Org/Y"):
             stopped = await client.request("DELETE", "/mesh/model", json={"name": name.replace("/", "-")})
             deleted = await client.request("DELETE", "/api/delete", json={"model": name})

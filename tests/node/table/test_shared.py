@@ -53,6 +53,7 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
         for client in (there, here):
             await put_to_sleep(client, a, b)
             assert [trunk() for trunk in trunks] == [None, None]
+            assert sum(peer.experts_stored for peer in b.status().peers) >= b.status().model.experts
             for path in ("/health", "/v1/models", "/api/tags", "/metrics", "/mesh/models"):
                 assert (await client.get(path)).status_code == 200, path
             assert (await client.post("/api/show", json={"model": "default"})).status_code == 200

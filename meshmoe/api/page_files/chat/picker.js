@@ -12,6 +12,7 @@ export class ModelPicker {
     this.onChange = onChange;
     this.meshModel = "";
     this.names = []; // of the other models that generate text
+    this.aliases = new Map(); // the names of the shared models, by the names under which they were downloaded
     this.sharesNone = false;
     this.isComplete = false; // whether all nodes have listed their models
     this.lastRun = "";
@@ -26,10 +27,10 @@ export class ModelPicker {
 
   take(status) {
     const local = status.local_models.filter(({ kind }) => kind === "generate");
-    // The mesh names a download without its owner. While that waits for its turn, it is also listed as a local model.
-    const shared = status.shared_models.filter(({ name }) => !local.some((one) => one.name.endsWith(`/${name}`)));
+    const { shared_models: shared } = status;
+    this.aliases = new Map(shared.flatMap(({ name, aliases }) => aliases.map((alias) => [alias, name])));
     this.meshModel = status.shared_models.find((one) => one.is_default)?.name ?? status.model?.name ?? "";
-    this.names = [...new Set([...shared, ...local].map(({ name }) => name))].filter((name) => name !== this.meshModel);
+    this.names = [...new Set([...shared, ...local].map(({ name }) => this.aliases.get(name) ?? name))].filter((name) => name !== this.meshModel);
     this.sharesNone = status.phase === "idle";
     this.isComplete = status.serving.ready && status.peers.every(({ state }) => state === "alive");
     if (this.names.includes(this.unlisted)) this.unlisted = "";
@@ -42,12 +43,13 @@ export class ModelPicker {
   /** The node lists first the model that was run last. */
   async findLastRun() {
     const { data } = await call("v1/models").catch(() => ({ data: [] })); // the next status tries again
-    this.lastRun = data.find(({ id }) => this.names.includes(id))?.id ?? "";
+    this.lastRun = data.map(({ id, meshmoe }) => meshmoe?.full_name ?? id).find((name) => this.names.includes(name)) ?? "";
     this.onChange();
   }
 
   /** Return the model that answers in place of a chat's own: empty for the mesh's. One on a node that is down stays. */
-  resolve(name) {
+  resolve(chosen) {
+    const name = this.aliases.get(chosen) ?? chosen;
     const isGone = this.isComplete && !this.names.includes(name) && name !== this.unlisted;
     if (name && name !== this.meshModel && !isGone) return name;
     return this.sharesNone && this.names.includes(this.lastRun) ? this.lastRun : "";

@@ -1,7 +1,7 @@
 // The map of experts: one row per layer and one column per expert, in the color of the node that holds it. Replicas share
 // a cell in stripes, and a missing expert is crossed out. It uses a canvas because a large model has ten thousand cells.
 
-import { RESTING, colour, element, nodeColour, partWord } from "../format.js";
+import { colour, element, nodeColour, partWord } from "../format.js";
 
 const HEIGHT_MAX = 320; // exceeded only if rows would become too thin to see
 
@@ -20,7 +20,7 @@ export class HeatMap {
     this.peers = status.peers;
     this.part = partWord(status);
     this.picked = status.peers.findIndex((peer) => peer.node === picked);
-    const now = JSON.stringify([this.layers, this.peers.map((peer) => peer.node), this.picked, status.phase]);
+    const now = JSON.stringify([this.layers, this.peers.map((peer) => [peer.node, peer.experts_stored]), this.picked, status.phase]);
     if (now === this.drawn) return;
     this.drawn = now;
     this.showLegend(status);
@@ -28,7 +28,7 @@ export class HeatMap {
   }
 
   showLegend(status) {
-    const held = this.peers.map(() => 0);
+    const held = this.peers.map((peer) => peer.experts_stored ?? 0);
     this.layers.flat().forEach((holders) => holders.forEach((i) => (held[i] += 1)));
     this.legend.replaceChildren(...this.peers.flatMap((peer, i) => held[i] === 0 ? [] : [element("span", {
       children: [
@@ -38,7 +38,8 @@ export class HeatMap {
     })]));
     const coverage = status.coverage;
     if (!coverage) {
-      if (status.phase in RESTING) this.legend.append(element("span", { text: "None is shared now.", className: "muted" }));
+      const text = { idle: "None is shared now.", asleep: "on disk, while the model sleeps" }[status.phase];
+      if (text) this.legend.append(element("span", { text, className: "muted" }));
       return;
     }
     const lacking = coverage.total - coverage.covered;

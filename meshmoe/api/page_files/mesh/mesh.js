@@ -1,11 +1,12 @@
 // The mesh view: the picture of the nodes, the counters below it, the map of experts, the charts and the transfers.
 
+import { STAGES, isSwitching, setProgress, stepOf } from "../catalog.js";
 import { Charts } from "./charts.js";
 import { ask } from "../feed.js";
 import { RESTING, duration, partWord, percent, setText, three } from "../format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
-import { showAdds, showAgreement, showGroups, showIndispensable, showLastMove, showLocalModels, showMoves, showNodes } from "./tables.js";
+import { showAbsent, showAdds, showAgreement, showGroups, showIndispensable, showLastMove, showModels, showMoves, showNodes } from "./tables.js";
 
 const find = (id) => document.getElementById(id);
 const graph = new Graph(find("graph"), pick);
@@ -29,13 +30,18 @@ async function showHistory() {
   charts.show(await (await ask("mesh/history")).json());
 }
 
-/** Show a status, which `isLost` if its node has since gone. The view must be visible, because the picture and the map take their sizes from it. */
-export function showMesh(reported, isLost) {
-  latest = [reported, isLost];
+/**
+ * Show a status, which `isLost` if its node has since gone, and the rows of the catalog. The view must be visible, because
+ * the picture and the map take their sizes from it.
+ */
+export function showMesh(reported, rows, isLost) {
+  latest = [reported, rows, isLost];
   const status = isLost ? withoutOwnNode(reported) : reported;
   find("lost").hidden = !isLost;
   setText(find("lost"), `${status.node} does not answer: run “meshmoe start” on its machine. The figures below are from before.`);
   showHistory().catch(() => {}); // the next status reports a node that is gone
+  showSwitch(status, isLost);
+  showAbsent(find("absent"), status);
   const model = status.model;
   const about = model && `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers`;
   find("model-line").textContent = [about, RESTING[status.phase], `meshmoe ${status.software}`].filter(Boolean).join(", ");
@@ -62,7 +68,7 @@ export function showMesh(reported, isLost) {
   showAdds(find("adds"), status);
   showIndispensable(find("indispensable"), status);
   showGroups(find("groups"), status);
-  showLocalModels(find("local-models"), status.local_models);
+  showModels(find("mesh-models"), rows, status.node);
   heat.show(status, picked);
   showAgreement(find("agreement"), status);
   showLastMove(find("last-move"), status);
@@ -72,9 +78,21 @@ export function showMesh(reported, isLost) {
   find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
 }
 
+/** Show the progress of a switch of models. While it lasts, mesh.css hides the lines that describe a settled mesh. */
+function showSwitch(status, isLost) {
+  const change = !isLost && isSwitching(status) && status.switch;
+  find("view-mesh").classList.toggle("switching", Boolean(change));
+  find("switch").hidden = !change;
+  if (!change) return;
+  const nodes = change.waiting_for.length ? ` (${change.waiting_for.join(", ")})` : "";
+  const step = stepOf(STAGES[change.stage] + nodes, change.done_bytes, change.total_bytes);
+  setText(find("switch-step"), `Switching to ${change.model}. ${step}`);
+  setProgress(find("switch-progress"), change.done_bytes, change.total_bytes);
+}
+
 /** Return a status in which the node that has reported it is dead. Nothing is known of the others then. */
 function withoutOwnNode(status) {
-  return { ...status, peers: status.peers.map((peer) => ({ ...peer, state: peer.is_self ? "dead" : "unknown", switch_off: "", adds: "" })) };
+  return { ...status, peers: status.peers.map((peer) => ({ ...peer, state: peer.is_self ? "dead" : "unknown", switch_off: "", adds: "", advice: "" })) };
 }
 
 /** Turn a slowdown's text into a sentence. A node's name at its beginning keeps its spelling. */

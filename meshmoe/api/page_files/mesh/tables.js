@@ -1,5 +1,6 @@
-// The tables of nodes and local models, and the lists of groups and of running and recent expert transfers.
+// The tables of nodes and models, and the lists of groups and of running and recent expert transfers.
 
+import { placeOf } from "../catalog.js";
 import { GONE, ago, duration, element, partWord, percent, rate, setText, size } from "../format.js";
 
 const WORDS = { alive: "word-good", suspect: "word-warn", joining: "word-warn", leaving: "word-warn", dead: "word-bad", left: "" };
@@ -76,6 +77,12 @@ function switchOff(peer) {
   return [element("span", { text, className, attributes: { title: peer.switch_off_note ?? "" } })];
 }
 
+/** Say what to do about each absent node. */
+export function showAbsent(list, status) {
+  const lines = status.peers.filter(({ advice }) => advice).map(({ node, advice }) => `${node} is absent: ${advice}`);
+  list.replaceChildren(...lines.map((text) => element("li", { text: text.replace(/`([^`]*)`/g, "“$1”"), className: "word-warn" })));
+}
+
 /** Say what each machine adds. */
 export function showAdds(list, status) {
   list.replaceChildren(...status.peers.filter(({ adds }) => adds).map(({ node, adds }) => element("li", { text: `${node} ${adds}` })));
@@ -93,6 +100,7 @@ export function showIndispensable(list, status) {
   const lines = running.length < 2 ? [] : running.flatMap((peer) => [
     ...(peer.switch_off === "service" ? [`Keep ${peer.node} on: ${peer.switch_off_note}`] : []),
     ...(peer.only_models?.length ? [`Only ${peer.node} has ${peer.only_models.join(", ")}`] : []),
+    ...Object.keys(peer.turn_needs ?? {}).map((name) => `Keep ${peer.node} on for ${name}, which the mesh also shares`),
   ]);
   list.hidden = !lines.length;
   list.replaceChildren(...lines.map((text) => element("li", { text, className: "muted" })));
@@ -121,21 +129,22 @@ export function showGroups(list, status) {
 
 const PURPOSES = { generate: "text", embed: "embeddings", rerank: "reranking" };
 
-/** List the models that single nodes run beside the mesh's. The table is hidden while there are none. */
-export function showLocalModels(region, models) {
+/** List the catalog's models that the mesh offers, or would with an absent node. The table is hidden while there are none. */
+export function showModels(region, rows, ownNode) {
+  const models = rows.filter(({ shared, copies, needs }) => shared || copies.length || needs.length);
   region.hidden = !models.length;
   region.querySelector("tbody").replaceChildren(...models.map((model) => element("tr", { children: [
     element("td", { text: model.name }),
-    element("td", { text: PURPOSES[model.kind] }),
-    element("td", { text: model.node }),
-    element("td", { text: size(model.size_bytes), className: "number" }),
-    element("td", { text: model.memory_bytes ? size(model.memory_bytes) : "–", className: "number" }),
+    element("td", { text: PURPOSES[model.kind] ?? "–" }),
+    element("td", { text: placeOf(model, ownNode), className: model.state === "unavailable" ? "place word-bad" : "place" }),
+    element("td", { text: model.size_bytes ? size(model.size_bytes) : "–", className: "number" }),
   ] })));
   labelCells(region.querySelector("tbody"));
 }
 
-/** Describe the experts that a node holds now. Those that it is still loading appear among the transfers. */
+/** Describe the experts that a node holds now, on its disk if the model sleeps. Those being loaded are among the transfers. */
 function held(status, peer, index) {
+  if (peer.experts_stored) return `${peer.experts_stored} on disk, in layers ${peer.stored_layers}`;
   const counts = (status.coverage?.holders_by_layer ?? []).map((layer) => layer.filter((holders) => holders.includes(index)).length);
   const runs = [];
   counts.forEach((count, layer) => {
@@ -193,7 +202,7 @@ export function showMoves(moving, moved, status) {
       `${part} ${move.expert} ${move.outcome} ${move.outcome === "given" ? "to" : "from"} ${move.peer}`,
     ],
   }));
-  if (!ended.length && !exchanges.length && !moving.children.length) ended.push(element("li", { text: "No transfer is running.", className: "muted" }));
+  if (!ended.length && !exchanges.length && !moving.children.length) ended.push(element("li", { text: "No transfer is running.", className: "muted settled" }));
   moved.replaceChildren(...exchanges, ...ended);
 }
 
