@@ -11,7 +11,7 @@ The rule does not guarantee progress, which depends on these policies:
 - A leaving node takes and claims nothing more. Otherwise it could become a custodian again just before it exits.
 - The two slots are on different nodes, so free capacity counts only on a node that lacks the expert. If only the other
   custodian has free capacity, it takes over experts of which it is the guardian, which frees capacity elsewhere. Plans
-  keep space for one expert free on every node for this, where they can.
+  keep some space free on every node for this, where they can.
 - A node that must give an expert away before it can take another comes last when vacancies are filled. Otherwise all
   nodes would wait for the first node of the mesh, which filled its capacity with claims before the others joined. A
   guardian that maps its experts from files is exempt: it pages the expert until it has capacity again, which saves

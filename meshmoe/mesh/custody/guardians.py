@@ -9,6 +9,7 @@ from functools import lru_cache
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.rule import SLOTS_MAX
+from meshmoe.mesh.placement.exchange_space import exchange_bytes
 from meshmoe.mesh.rendezvous import rendezvous_scores
 
 _BLOCKS = 512
@@ -73,8 +74,8 @@ def planned_slots(
     crash loses copies anyway, so planned copies get their memory before second guardians, which would otherwise keep
     them out forever.
 
-    Every node that cannot hold all experts keeps space for one expert free, as long as every expert has a guardian
-    without it, because full nodes could not take anything over from each other.
+    Every node that cannot hold all experts keeps `exchange_bytes` free, as long as every expert has a guardian
+    without that space.
 
     Args:
         sizes: The size of every expert.
@@ -83,7 +84,7 @@ def planned_slots(
         planned: Each node's planned experts; empty while nodes have agreed on no plan.
     """
     spare_bytes = {
-        node: min(capacity, sizes.largest_bytes) if capacity < sizes.total_bytes else 0
+        node: min(capacity, exchange_bytes(capacity, sizes.largest_bytes)) if capacity < sizes.total_bytes else 0
         for node, capacity in capacity_bytes.items()
     }
     planned = {node: experts & sizes.experts for node, experts in planned.items() if node in capacity_bytes}

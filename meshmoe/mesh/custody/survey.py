@@ -96,13 +96,15 @@ class Survey:
         held: The experts that are resident on any of them.
         obtainable: The experts that any of them holds or stores.
         filled: By slot, the experts that a node has claimed that is not leaving.
-        handed_over: The experts that a leaving node has claimed.
+        abandoned: The experts that a leaving node has claimed, and those that a node has claimed that is gone, while no
+            other holds them.
     """
 
     def __init__(self, me: NodeId, sizes: ExpertSizes) -> None:
         self._me = me
         self._sizes = sizes
         self._news: list[ClaimGroup] = []
+        self._orphaned = NO_EXPERTS
         self.peers: dict[NodeId, Peer] = {}
         self._summarize()
 
@@ -121,7 +123,9 @@ class Survey:
             self.peers[node] = peer
             if peer.view is not view:
                 has_changed |= self._follow(peer, view)
-        has_changed |= len(self.peers) != len(before)
+        for node in before.keys() - self.peers.keys():
+            self._orphaned |= before[node].claimed
+            has_changed = True
         if has_changed:
             self._summarize()
         return has_changed
@@ -209,4 +213,5 @@ class Survey:
         self.held = union(peer.held for peer in peers)
         self.obtainable = self.held | union(peer.stored for peer in peers)
         self.filled = tuple(union(peer.in_slot[slot] for peer in staying) for slot in range(SLOTS_MAX))
-        self.handed_over = union(peer.claimed for peer in peers if peer.is_leaving)
+        self._orphaned -= self.held
+        self.abandoned = self._orphaned | union(peer.claimed for peer in peers if peer.is_leaving)

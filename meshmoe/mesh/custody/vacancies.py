@@ -101,8 +101,9 @@ class Vacancies:
     def _graced(self, vacant: ExpertSet) -> list[tuple[float, float, ExpertSet]]:
         """Group some vacancies by the end of their grace period, and the time for one node's share of the repair."""
         context = self._context
-        # A leaving node's slot is certainly vacant; another claim may just not have arrived yet.
-        certain = vacant & context.survey.handed_over
+        # A leaving node's slot is certainly vacant, and requests cannot wait for an expert whose last holder is gone.
+        # Otherwise a claim may just not have arrived yet.
+        certain = vacant & context.survey.abandoned
         bytes_per_s = (1 + len(context.survey.peers)) * context.config.stagger_bytes_per_s
         return [
             (opening.since_s + grace_s, opening.vacant_bytes / bytes_per_s, experts)

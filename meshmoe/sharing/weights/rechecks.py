@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 _LOOK_S = 1.0
 
-_FILES_WHEN_IDLE = 256
+_FILES_WHEN_IDLE = 1024
 _FILES_WHEN_BUSY = 64
 """How many files' sizes and times are compared at each look."""
 

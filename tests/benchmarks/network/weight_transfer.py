@@ -51,6 +51,7 @@ async def measure(model: Path, rate: str, directory: Path) -> None:
     sys.stdout.write(
         f"{size_bytes / 1e6:.0f} MB in {took_s:.1f} s: {8e-6 * size_bytes / took_s:.0f} Mbit/s. Cores: "
         f"{sending:.2f} sending, {receiving:.2f} receiving, {idle:.2f} idle. "
+        f"The receiver takes in {size_bytes / 1e6 / (receiving * took_s):.0f} MB per CPU second. "
         f"The sender's table has {8e-6 * known:.0f} Mbit/s.\n"
     )
 

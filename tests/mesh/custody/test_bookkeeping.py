@@ -17,7 +17,7 @@ from tests.mesh.custody.support import ME, SIZE, Alone, experts, some, view
 
 def summary(survey, everything):
     claims = {group[:2]: group.experts for group in survey.claims(everything, with_leaving=True)}
-    return claims, survey.held, survey.obtainable, survey.filled, survey.handed_over
+    return claims, survey.held, survey.obtainable, survey.filled
 
 
 def test_a_survey_that_follows_changes_equals_a_new_one():

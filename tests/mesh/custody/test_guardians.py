@@ -180,3 +180,9 @@ def test_a_node_that_goes_changes_no_guardian_among_the_planned_holders_that_sta
     del capacities[C]
     after = planned_slots(sizes, capacities, 2, held)
     assert all(before.first[node] and before.first[node] <= after.first[node] for node in (A, B))
+
+
+def test_thousands_of_small_experts_leave_space_to_exchange_many_at_once():
+    sizes = ExpertSizes(experts(4000))
+    plan = planned_slots(sizes, dict.fromkeys((A, B), 3000 * SIZE), 2, {})
+    assert [len(plan.of(node)) for node in (A, B)] == [3000 - 64] * 2

@@ -83,6 +83,17 @@ def test_a_lost_expert_is_reported_when_the_last_who_stores_it_goes():
     assert node.of(Lost)[-1] == Lost(NO_EXPERTS)
 
 
+def test_the_only_copy_of_a_dead_node_is_replaced_at_once_and_a_second_one_after_the_grace_period():
+    node = Alone(2, capacity=3)
+    node.feed(planned(a=[0, 1], b=[1]))
+    stays = view("b", capacity=1, claims={1: 1})
+    node.see(view("a", capacity=2, claims={0: 0, 1: 0}), stays)
+    node.see(stays)
+    assert node.machine.custody == {E0}
+    node.wait(DEFAULT.grace_s)
+    assert node.machine.custody == {E0, E1}
+
+
 def test_a_full_node_loads_what_a_request_needs_and_drops_nothing_for_it():
     node = Alone(3, capacity=1)
     node.feed(planned(me=[0], a=[1, 2]))

@@ -36,6 +36,7 @@ from meshmoe.mesh.placement.cost.inputs import (
     Wires,
 )
 from meshmoe.mesh.placement.cost.routing_sample import uniform_calls
+from meshmoe.mesh.placement.exchange_space import exchange_bytes
 
 _DENSE_CALLS = 2
 """The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""
@@ -206,16 +207,18 @@ def capacities(
 ) -> tuple[Ints, Floats]:
     """Return the bytes of experts that each node takes on, and the fraction of them that fits in memory.
 
-    A node that cannot hold the whole model keeps space for one expert free, because full nodes could not exchange
-    experts. That space is used too if the model does not fit otherwise. If it still does not fit, the nodes that
-    can page share the excess in proportion to their memory, and to the speed at which they compute weights from disk.
-    ``paged_s`` has those seconds per byte.
+    A node that cannot hold the whole model keeps `exchange_bytes` free, or at least the space for one expert. That
+    space is used too if the model does not fit otherwise. If it still does not fit, the nodes that can page share the
+    excess in proportion to their memory, and to the speed at which they compute weights from disk. ``paged_s`` has
+    those seconds per byte.
     """
     total = model.total_bytes
     everything = np.ones(len(memory_bytes))
-    spare = np.where(memory_bytes >= total, total, np.maximum(0, memory_bytes - int(model.expert_bytes.max())))
-    if spare.sum() >= total:
-        return spare, everything
+    largest_bytes = int(model.expert_bytes.max())
+    for free_bytes in ([exchange_bytes(int(size), largest_bytes) for size in memory_bytes], [largest_bytes]):
+        usable = np.where(memory_bytes >= total, total, np.maximum(0, memory_bytes - free_bytes))
+        if usable.sum() >= total:
+            return usable, everything
     lacking = total - int(memory_bytes.sum())
     weights = np.where(from_disk, memory_bytes / (1.0 if paged_s is None else paged_s), 0.0)
     if lacking <= 0 or not weights.any():
