@@ -287,12 +287,10 @@ class ModelRegistry(ModelSelector):
 
     def _describe_own(self) -> list[LocalModelInfo]:
         described = []
-        holders = {
-            entry.weights: entry.name
-            for entry in (*reversed(self._own().values()), *self.in_use())
-            if entry.name in self._own()
-        }
-        for _, entry in sorted(self._own().items()):
+        own = self._own()
+        used = [own[entry.name] for entry in self.in_use() if entry.name in own]
+        holders = {entry.weights: entry.name for entry in (*reversed(own.values()), *used)}
+        for _, entry in sorted(own.items()):
             info = _info_of(entry)
             if (model := self.table.loaded.get(entry.weights)) is not None:
                 context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
