@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -53,6 +54,7 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = F
 
 def run_scale_sim(nodes: int, seeds: range, *, has_custody: bool) -> None:
     """Run ``meshmoe sim --nodes``, and print each change's cost as soon as the mesh has settled."""
+    gc.set_threshold(200_000)  # A large mesh has so many messages in flight that collections take a third of the time.
     for seed in seeds:
         try:
             for cost in change_costs(nodes, seed=seed, has_custody=has_custody):

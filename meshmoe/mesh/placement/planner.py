@@ -257,9 +257,11 @@ class Planner:
         if has_lost_plans and self.settled is not None and self._hold.before(now) is None:
             self._hold.begin(self.settled, now)
         self._hold.observe(now, is_moving=view.moving)
-        awaits = view.starting and self._last is not None
+        # A node that is starting may join another neighborhood, so it concerns only those that wait for it.
+        awaits = view.starting and self._last is not None and now < self._began_s + SETTINGS.starting_s_max
+        whole = view.whole or (view.starting and self.version > 0)
         timing = view.timing and not self.version
-        cause = machines, plans, self.version, view.whole, awaits, timing, view.unmeasured, wired
+        cause = machines, plans, self.version, whole, awaits, timing, view.unmeasured, wired
         if self.report.mesh is not None and not machines.keys() >= set(self.report.mesh.nodes):
             self.report = PlanReport()  # A standby may now be doing the work of the node that has gone.
         if self._node not in machines:  # it is leaving
