@@ -95,7 +95,7 @@ def use(name: str, socket_path: Path, force: bool) -> None:
 def unshare(name: str, socket_path: Path) -> None:
     """Stop sharing a model across the mesh.
 
-    Its files stay on each machine until `meshmoe rm NAME`. Running requests finish first.
+    Its files stay on each machine until `meshmoe rm NAME`. Running requests finish first. A download of it stops.
     """
     with NodeClient(socket_path).post("/mesh/model", {"name": name.strip()}, "DELETE") as lines:
         answer = msgspec.json.decode("".join(lines))

@@ -17,6 +17,7 @@ from meshmoe.library.pinning import pin_roots
 from meshmoe.library.places import can_serve, downloads, list_copies, own_models_dir
 from meshmoe.model.files.local import is_unfinished, weight_files
 from meshmoe.model.files.replacements import replacement_of
+from meshmoe.model.store.unit_names import HEADERS
 from meshmoe.native.packed_cache import packed_models
 from meshmoe.state.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
 
@@ -90,6 +91,8 @@ def stored_models() -> list[StoredModel]:
 
 def _is_interrupted(copy: Copy) -> bool:
     with suppress(OSError):
+        if copy.place == "peers":  # a node's part of a download
+            return not copy.is_complete
         return copy.place == "fetched" and not copy.is_complete and is_unfinished(copy.directory)
     return False
 
@@ -161,7 +164,7 @@ def _files_bytes(paths: Iterable[Path]) -> int:
     sizes = {}
     for path in paths:
         with suppress(FileNotFoundError):  # a running node renames and deletes experts
-            if path.is_file():
+            if HEADERS not in path.parts and path.is_file():
                 status = path.stat()
                 sizes[status.st_dev, status.st_ino or path] = status.st_size
     return sum(sizes.values())

@@ -295,10 +295,12 @@ async def mesh_model(request: Request) -> ASGIApp:
     The lines are `SwitchStatus` objects. The last one is ``{"done":true,"model":NAME,"switched":BOOL}``, or an error in
     OpenAI's format. A switch that has been proposed continues if the client disconnects.
 
-    ``DELETE`` stops sharing the model with some ``name``, and answers ``{"done":true,"model":NAME}``.
+    ``DELETE`` stops sharing or downloading the model with some ``name``, and answers ``{"done":true,"model":NAME}``.
     """
     body = await _body(request, UseModelBody)
     if request.method == "DELETE":
+        if isinstance(node := request.app.state.service, Node) and (name := node.switcher.cancel_download(body.name)):
+            return JsonResponse({"done": True, "model": name})
         model = registry_of(request).select_shared(body.name)
         await while_wanted(request, partial(request.app.state.service.switcher.stop_sharing, model.digest))
         return JsonResponse({"done": True, "model": model.name})

@@ -19,13 +19,12 @@ from meshmoe.encoders.embedding_files.files import EncoderSummary, summarize_enc
 from meshmoe.library.hub.client import RangeReader, translate_errors
 from meshmoe.library.hub.download import fetch_one, look_up
 from meshmoe.library.hub.remote import HubModel, HubTensors, TensorRange, hiding_path, open_remote, write_heads
-from meshmoe.library.hub.staging import HEADERS
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import download_dir
 from meshmoe.model.formats.tensors import Runs
 from meshmoe.model.kinds import kind_of_directory, require_generator
 from meshmoe.model.store.manifest import make_manifest
-from meshmoe.model.store.unit_names import DIGEST_BYTES, ORIGIN_FILE
+from meshmoe.model.store.unit_names import DIGEST_BYTES, HEADERS, ORIGIN_FILE
 
 _CHUNK_BYTES = 16 << 20
 

@@ -33,9 +33,6 @@ from meshmoe.state.paths import NAME_FILE, store_for
 
 logger = logging.getLogger(__name__)
 
-HEADERS = ".hub-0"
-"""The directory in any store that has the model's headers while a node reads from the hub."""
-
 _EXPERTS = re.compile(r"experts-(\d+)-\d+-(\d+)\Z")
 
 _ENTRY = struct.Struct(f"<H{DIGEST_BYTES}s")

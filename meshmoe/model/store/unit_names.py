@@ -45,6 +45,9 @@ PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 ORIGIN_FILE = ".origin"
 """The file in a downloaded model's directory that holds ``owner/name[:tag]@commit``."""
 
+HEADERS = ".hub-0"
+"""The directory in a store that has the model's headers, as sparse files, while a node reads from the hub."""
+
 MANIFEST_NAME = "manifest.msgpack"
 TRUNK_NAME = "trunk.bin"
 ENCODER_NAME = "tower.safetensors"

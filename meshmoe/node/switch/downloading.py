@@ -18,7 +18,7 @@ import random
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -31,7 +31,8 @@ from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.library.hub.assembling import assemble_store
 from meshmoe.library.hub.parts import HubParts, open_parts
-from meshmoe.library.hub.staging import HEADERS, Staging, create_staging, staging_store
+from meshmoe.library.hub.staging import Staging, create_staging, staging_store
+from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.removal import mark_in_use, release_in_use
 from meshmoe.mesh.switching.machine import SwitchMachine
 from meshmoe.mesh.switching.records import ModelRef, Preparation, Switch
@@ -65,18 +66,9 @@ def disk_space_for(model: ModelRef, state_dir: Path) -> int:
     """Return how much of a model's experts a node's disk can take beside the trunk, in bytes of memory. Blocks."""
     store = store_for(state_dir, model.digest)
     free_bytes = shutil.disk_usage(next(filter(Path.exists, (store, *store.parents)))).free
-    here_bytes = sum(map(weight_bytes_in, {store, staging_store(state_dir, model.origin)}))
+    here_bytes = sum(map(directory_bytes, {store, staging_store(state_dir, model.origin)}))
     space_bytes = free_bytes + here_bytes - model.other_file_bytes - SPARE_BYTES
     return max(0, space_bytes) * model.expert_bytes_total // max(1, model.expert_file_bytes)
-
-
-def weight_bytes_in(store: Path) -> int:
-    """Return the size of a store's files, without the sparse ones that hold headers. Blocks."""
-    size_bytes = 0
-    for path in store.rglob("*"):
-        with suppress(FileNotFoundError):
-            size_bytes += path.stat().st_size if path.is_file() and HEADERS not in path.parts else 0
-    return size_bytes
 
 
 async def adopt_download(state_dir: Path, origin: str, store: PartialStore, moved: Callable[[], None]) -> None:
@@ -272,6 +264,7 @@ class Downloader:
         await adopt_download(self._settings.state_dir, self._model.origin, store, report_stored)
         await self._begin(store.stored_experts())
         await self._download_missing(store.directory, put)
+        self._report(can_download=False)  # If a node fails now, no part of its experts must be left to this one.
 
     # -- both ----------------------------------------------------------------------------------------------------------
 

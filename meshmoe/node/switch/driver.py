@@ -534,6 +534,16 @@ class SwitchDriver:
             words += "; share it again with `meshmoe model use NAME`"
         return NotReadyError(words)
 
+    def cancel_download(self, text: str) -> str:
+        """End the mesh's download if a user's text names its model. Returns that model's name, or else nothing."""
+        pending = self.ledger.preparing
+        if pending is None or not pending.is_download:
+            return ""
+        if not KnownModel(pending.model).is_named(text, None, is_on_disk=False):
+            return ""
+        self.feed(Failed(pending.id, f"it was cancelled on {self._settings.node}"))
+        return pending.model.name
+
     async def stop_sharing(self, digest: str) -> None:
         """Take a model off the mesh's list, and wait until this node has unloaded it. Its files stay.
 

@@ -24,6 +24,7 @@ from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.hub.parts import HubParts, looked_up
 from meshmoe.library.hub.staging import download_digest, staging_store
+from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
 from meshmoe.library.places import place_for
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
@@ -48,7 +49,7 @@ from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
-from meshmoe.node.switch.downloading import Downloader, disk_space_for, weight_bytes_in
+from meshmoe.node.switch.downloading import Downloader, disk_space_for
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
@@ -302,7 +303,7 @@ class Preparer:
         if candidate is None:
             staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model.origin)
             share_bytes = len(self._share) * (model.expert_file_bytes or model.expert_bytes_total) // model.experts
-            downloaded_bytes = await trio.to_thread.run_sync(weight_bytes_in, staging)
+            downloaded_bytes = await trio.to_thread.run_sync(directory_bytes, staging)
             self._report(total_bytes=model.trunk_bytes + max(0, share_bytes - downloaded_bytes))
             candidate = Candidate(await self._fetch_trunk())
             self._done_bytes = candidate.source.source.trunk_bytes

@@ -278,7 +278,9 @@ def test_run_offers_the_download_and_then_chats(hub, tmp_path, request):
 @pytest.mark.mesh
 @pytest.mark.parametrize("command", ["run", "model use"])
 def test_one_command_has_each_node_download_its_part(hub, tmp_path, request, monkeypatch, command):
-    hub.name = "org/other"
+    if command == "run":  # This computer's memory would decide whether a recommended model is offered.
+        hub.name = "org/other"
+    name = hub.name if command == "run" else SMALLEST.name
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     flags = "--no-model", "--no-discovery", "--local-memory", "0", "--capacity", "60%"
     first = join(tmp_path, *flags)
@@ -295,11 +297,14 @@ def test_one_command_has_each_node_download_its_part(hub, tmp_path, request, mon
         asking.until(b"and switch the mesh to it?")
         asking.type(b"y\n")
     else:
-        asking = Terminal("model", "use", hub.name, *socket)
+        asking = Terminal("model", "use", name, *socket)
     for terminal in (asking, second):
         terminal.until(b"slowest: ")
     hub.pause_s = 0.0
     assert asking.end() == 0, asking.shown
-    assert Terminal("run", hub.name, "Hi", "--max-tokens", "2", *socket).end() == 0
+    again = Terminal("run", name, "Hi", "--max-tokens", "2", "--socket", str(tmp_path / "b.sock"))
+    assert again.end() == 0, again.shown
+    catalog = json.loads(NodeClient(tmp_path / "b.sock").get("/mesh/models"))["catalog"]
+    assert [row["place"] for row in catalog if row["shared"] or row["is_interrupted"]] == ["mesh"]
     assert not list((tmp_path / "data").rglob("*.safetensors"))
     assert hub.sent_bytes < 1.5 * sum(path.stat().st_size for path in hub.directory.iterdir())

@@ -17,8 +17,7 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.library.hub.parts import HubParts
 from meshmoe.library.hub.staging import Staging
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.store import incoming
-from meshmoe.model.store.partial import SPARE_BYTES
+from meshmoe.model.store import expert_store, incoming, partial
 from meshmoe.node.node import Node
 from meshmoe.node.switch import downloading
 from meshmoe.status import availability
@@ -58,6 +57,8 @@ class Disks:
         self._real = shutil.disk_usage
         monkeypatch.setattr(shutil, "disk_usage", self.usage)
         monkeypatch.setattr(incoming, "disk_usage", self.usage)
+        for module in (partial, expert_store, downloading):  # That reserve is almost as large as one of these disks.
+            monkeypatch.setattr(module, "SPARE_BYTES", 0)
 
     def usage(self, path: Path):
         real = self._real(path)
@@ -69,7 +70,7 @@ class Disks:
             with suppress(FileNotFoundError):
                 used_bytes += min(file.stat().st_size, 512 * file.stat().st_blocks) if file.is_file() else 0
         self.peak_bytes[node] = max(self.peak_bytes[node], used_bytes)
-        return real._replace(total=self._size_bytes, free=self._size_bytes + SPARE_BYTES - used_bytes)
+        return real._replace(total=self._size_bytes, free=self._size_bytes - used_bytes)
 
 
 async def until(condition) -> None:
@@ -202,5 +203,23 @@ def test_a_sleeping_model_wakes_to_download_what_a_lost_node_had(tmp_path, model
             monkeypatch.setattr(availability, "CRASH_WAIT_S", 0.0)
             async with b.models.use(await b.models.select(NAME), None):
                 await all_serve([b, c], model)
+
+    trio.run(main)
+
+
+def test_any_node_can_cancel_a_download(tmp_path, model, hub) -> None:
+    hub.pause_s = 0.3
+
+    async def cancel(node: Node) -> None:
+        await until(lambda: node.switcher.ledger.preparing)
+        assert node.switcher.cancel_download("org/other") == ""
+        assert node.switcher.cancel_download(REPO) == NAME
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, b = await start(mesh, "ab", 0.6)
+            mesh.nursery.start_soon(cancel, b)
+            with pytest.raises(MeshmoeError, match="it was cancelled on b"):
+                await a.switcher.use(REPO)
 
     trio.run(main)

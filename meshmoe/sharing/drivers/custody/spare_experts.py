@@ -100,7 +100,8 @@ class SpareExperts:
 
     async def _trim(self, *, is_quiet: bool) -> None:
         usage = await trio.to_thread.run_sync(shutil.disk_usage, self._store.directory)
-        kept_bytes: float = self.size_bytes + usage.free - reserved_disk_bytes(usage.total)
+        awaited_bytes = self._custody.budget.size_of(self._custody.wanted - self._custody.on_disk)
+        kept_bytes: float = self.size_bytes + usage.free - reserved_disk_bytes(usage.total) - awaited_bytes
         if is_quiet:
             kept_bytes = min(kept_bytes, self._share * self._pool.used_bytes)
         if self.size_bytes <= kept_bytes:
