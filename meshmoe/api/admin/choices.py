@@ -195,6 +195,8 @@ async def list_choices(request: Request) -> JsonResponse:
 
 def _choice(row: ModelRow, on_disk: Collection[str] = ()) -> ModelChoice:
     model = next((one for one in RECOMMENDED if _is_recommended(one, row)), None)
+    if model is not None and row.is_interrupted:  # A download stores its short name only when it is complete.
+        row = msgspec.structs.replace(row, name=model.name)
     is_here = row.full_name in on_disk and row.shared is None and not row.is_interrupted
     is_open = row.shared is not None and row.shared.is_current and row.state in ("loaded", "asleep")
     return ModelChoice(

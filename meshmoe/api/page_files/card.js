@@ -50,7 +50,7 @@ export class Card {
   /** Show the progress of a switch to this model that was started elsewhere, or else take that away. */
   followSwitch(change) {
     if (change) this.showStep(STAGES[change.stage], change.done_bytes, change.total_bytes);
-    else if (!this.progress.hidden || this.model.state === "downloading" || this.model.nodes.length) setText(this.step, "");
+    else if (!this.progress.hidden || this.model.nodes.length) setText(this.step, ""); // "Paused." stays until it is complete
     this.progress.hidden = !change;
   }
 

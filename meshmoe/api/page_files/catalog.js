@@ -28,7 +28,8 @@ export class Catalog {
     const nodes = peers.map((peer) => [peer.node, peer.state, peer.read_bytes_per_s > 0, peer.needed_experts, peer.turn_needs]);
     const copies = local.map(({ name, node, memory_bytes: bytes }) => [name, node, bytes > 0]);
     const mesh = JSON.stringify([model?.digest, shared, serving.ready, phase, status.switch?.stage, nodes, copies]);
-    if (mesh !== this.mesh || performance.now() > this.staleMs) this.refresh(mesh !== this.mesh);
+    const isDownloading = this.rows?.some(({ state }) => state === "downloading");
+    if (mesh !== this.mesh || isDownloading || performance.now() > this.staleMs) this.refresh(mesh !== this.mesh);
     this.mesh = mesh;
   }
 
