@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 import trio
 
+from meshmoe.api.chats import edits
 from meshmoe.api.chats.store import ChatStore
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.files import forget_settings, settings_path
@@ -127,6 +128,37 @@ def test_a_backup_has_no_deleted_chat_and_restoring_overwrites_nothing(tmp_path,
         assert [len(texts_of(store, chat_id)) for chat_id in ("changed", "lost", "deleted")] == [2, 1, 0]
     assert "chats (2) of node desk are only on this machine" in invoke("disk", "--erase", "--yes").stderr
     assert not state.exists()
+
+
+@pytest.mark.parametrize("text", [b"a message", b"an attachment", b"a draft"])
+def test_a_damaged_chat_never_replaces_its_whole_copy(tmp_path, machine, invoke, text):
+    state = machine("old")
+    store = ChatStore(state)
+    draft = edits.Change(draft=edits.DraftChange("a draft"))
+    with closing(store.database):
+        put(store, "whole", "untouched")
+        put(store, "damaged", "first", "a message")
+        store.write("owner", lambda account: edits.attach(account.chat("damaged"), edits.NewFile("an attachment", [])))
+        store.write("owner", lambda account: edits.change(account.chat("damaged"), draft))
+    file = tmp_path / "backup"
+    assert invoke("backup", str(file)).exit_code == 0
+    whole = file.read_bytes()
+    chats = state / "chats.sqlite"
+    chats.write_bytes(chats.read_bytes().replace(text + b'"', text + b"\xff"))
+
+    refused = invoke("backup", str(file))
+    assert (refused.exit_code, file.read_bytes()) == (1, whole)
+    assert "has 1 damaged chat" in refused.stderr
+    rest = invoke("backup", str(tmp_path / "rest"))
+    assert "0 keys, 1 chat," in rest.stdout
+    assert "left out 1 chat" in rest.stderr
+
+    chats.write_bytes(bytes(100) + chats.read_bytes()[100:])
+    assert "too damaged to list its chats" in invoke("backup", str(file)).stderr
+    chats.rename(tmp_path / "away")
+    assert "2 chats" in invoke("restore", str(file)).stdout
+    with closing(store.database):
+        assert texts_of(store, "damaged") == ["first", "a message"]
 
 
 def test_bad_files_get_one_line_and_stay_as_they_are(tmp_path, machine, invoke):

@@ -13,8 +13,8 @@ from itertools import batched
 from pathlib import Path
 from typing import Literal
 
-from meshmoe.api.chats.database import PADDING, TABLES, Database, is_damage
-from meshmoe.api.chats.store import ChatStore
+from meshmoe.api.chats.database import PADDING, TABLES, DamagedChatError, DamagedFileError, Database, is_damage
+from meshmoe.api.chats.store import Account, ChatStore
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.state.paths import CHATS_FILE
 
@@ -29,8 +29,12 @@ def save_chats(state: Path, backup: sqlite3.Connection) -> Counter[Outcome]:
     backup.executescript(TABLES)
     if not (state / CHATS_FILE).exists():
         return Counter()
-    with closing(Database(state / CHATS_FILE)) as database:
-        return database.read(partial(_save, backup=backup))
+    try:
+        with closing(Database(state / CHATS_FILE)) as database:
+            return database.read(partial(_save, backup=backup))
+    except DamagedFileError:  # its own advice is to make a backup
+        problem = f"no backup was written, because {state / CHATS_FILE} is too damaged to list its chats"
+        raise MeshmoeError(f"{problem}: move it away, and get them from a backup with `meshmoe restore FILE`") from None
 
 
 def _save(source: sqlite3.Connection, backup: sqlite3.Connection) -> Counter[Outcome]:
@@ -88,8 +92,8 @@ def _copy_all(
         target.execute("SAVEPOINT chat")
         try:
             outcome = _copy(source, target, (account, chat_id), heir)
-        except sqlite3.DatabaseError as error:
-            if not is_damage(error):
+        except (sqlite3.DatabaseError, DamagedChatError) as error:
+            if isinstance(error, sqlite3.DatabaseError) and not is_damage(error):
                 raise
             target.execute("ROLLBACK TO chat")
             outcome = "damaged"
@@ -109,6 +113,7 @@ def _copy(source: sqlite3.Connection, target: sqlite3.Connection, chat: tuple[st
         return None
     if target.execute(f"SELECT 1 FROM chats {where}", new).fetchone():
         return "present"
+    Account(source, chat[0]).chat(chat[1]).verify()  # SQLite does not notice damage within a record
     target.execute("INSERT INTO chats VALUES (?, ?, ?, ?, ?, ?)", (*new, PADDING + head[0], *head[1:]))
     for table in ("turns", "files"):
         for row_id, record in source.execute(f"SELECT id, CAST(record AS BLOB) FROM {table} {where}", chat):

@@ -314,6 +314,12 @@ class StoredChat:
             raise DamagedChatError("its last message is missing")
         return turns
 
+    def verify(self) -> None:
+        """Read all of its turns and attachments. Raises `DamagedChatError` if one cannot be read."""
+        for holder in (self.head.draft, *self.turns.values()):
+            for file in holder.files:
+                self.account.records("files", self.id, FileContent, file.id)
+
     def turn(self, turn_id: int) -> Turn:
         """Return a turn. Raises `RequestError` if there is none with this id."""
         if turn_id not in self.turns:

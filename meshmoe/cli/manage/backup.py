@@ -86,6 +86,9 @@ def backup(file: Path, state: Path | None, socket_path: Path) -> None:
         raise ConfigError(f"{file} exists, and is not a backup: give another file")
     with _new_backup(Path(os.path.realpath(file))) as database:
         chats = save_chats(state, database)
+        if chats["damaged"] and file.exists():
+            what = f"{state} has {_counted(chats['damaged'], 'damaged chat')}, which {file} may still have whole"
+            raise MeshmoeError(f"{what}, so that backup is unchanged: give another file")
         saved = _collect(state)  # after the chats, so that it has the key of each
         database.execute("CREATE TABLE saved (record BLOB)")
         database.execute("INSERT INTO saved VALUES (?)", (msgspec.json.encode(saved),))
@@ -124,7 +127,7 @@ def restore(file: Path, state: Path | None, socket_path: Path) -> None:
     if keys_count:
         day = time.strftime("%Y-%m-%d %H:%M", time.localtime(saved.created_s))
         what = f"a key that was revoked after {day} works here until this node joins its old mesh with a token"
-        click.echo(addressed(f"{what}: check `meshmoe key list`"))
+        click.echo(addressed(f"{what}: run `meshmoe key list` to check"))
     _report_damage(chats, file)
 
 
