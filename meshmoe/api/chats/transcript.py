@@ -18,6 +18,15 @@ CONTINUED_TOKENS = 32
 _UNSEEN_IMAGE = "[An image that you cannot see]\n"
 _FENCE = re.compile(r"(?P<indent> *+)(?P<item>(?:[-+*]|\d++[.)]) ++)?(?P<marks>`{3,}+|~{3,}+)(?P<info>[^`]*+)")
 """Its quantifiers are possessive, because backtracking over a long line takes quadratic time."""
+_RAW_ELEMENTS = "script|style|pre|textarea|title|xmp|iframe|noscript|noembed|noframes|plaintext"
+_HTML_ENDS = {"<!--": "-->", "<?": "?>", "<![cdata[": "]]>", "<!": ">"}
+_HTML_MARK = re.compile(
+    r"\\.|(?<!`)`++[^`]*+`++"  # Escapes and inline code are skipped.
+    rf"|(?P<start><!--|<\?|<!\[CDATA\[|<!(?=[a-z])|<(?:{_RAW_ELEMENTS})(?![\w-]))"
+    rf"|(?P<end>-->|\?>|]]>|</(?:{_RAW_ELEMENTS})>|>)",
+    re.IGNORECASE,
+)
+"""The starts and ends of the kinds of HTML that go on after a blank line, and that hide or swallow what is inside."""
 
 
 def request_of(
@@ -109,25 +118,29 @@ def _message(turn: Turn, read: ReadFile) -> tuple[str, list[str]]:
 
 def markdown_of(title: str, path: list[Turn], settings: Settings, read: ReadFile) -> str:
     """Return a path as a Markdown document."""
-    parts = [f"# {title}"]
+    parts = [_self_contained(f"# {title}")]
     if (system := settings.get("system", "")).strip():
-        parts += ["## System", _with_closed_fence(system)]
+        parts += ["## System", _self_contained(system)]
     for turn in path:
         text, images = _message(turn, read)
-        parts += ["## You", *(f"![attached image]({url})" for url in images), _with_closed_fence(text)]
+        parts += ["## You", *(f"![attached image]({url})" for url in images), _self_contained(text)]
         earlier = [f"{part.model or 'Assistant'} up to “…{part.ending}”" for part in turn.earlier_parts]
-        parts += ["## " + ", then ".join([*earlier, turn.model or "Assistant"]), _with_closed_fence(turn.answer)]
+        parts += ["## " + ", then ".join([*earlier, turn.model or "Assistant"]), _self_contained(turn.answer)]
         if turn.is_failed:
-            parts.append(f"**Error:** {turn.note}")
+            parts.append(_self_contained(f"**Error:** {turn.note}"))
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
-def _with_closed_fence(text: str) -> str:
-    """Close a code block that a text leaves open, or all that follows it would be code."""
+def _self_contained(text: str) -> str:
+    """Close a code block or escape HTML that a text leaves open, or all that follows would become part of it."""
+    lines = text.splitlines(keepends=True)
+    outside_code = []
     marks = ""
     opening_indent = 0
-    for line in text.splitlines():
+    for number, line in enumerate(lines):
         if (fence := _FENCE.fullmatch(line)) is None:
+            if not marks:
+                outside_code.append(number)
             continue
         indent = len(fence["indent"]) + len(fence["item"] or "")
         if not marks:
@@ -136,4 +149,25 @@ def _with_closed_fence(text: str) -> str:
         elif fence["marks"].startswith(marks) and not fence["item"] and not fence["info"].strip():
             is_content = indent > opening_indent + 3
             marks = marks if is_content else ""
+    later_ends: set[str] = set()
+    for number in reversed(outside_code):
+        lines[number] = _escape_open_html(lines[number], later_ends)
+    text = "".join(lines)
     return f"{text}\n{' ' * opening_indent}{marks}" if marks else text
+
+
+def _escape_open_html(line: str, later_ends: set[str]) -> str:
+    """Escape each start of HTML whose end is neither later in the line nor in ``later_ends``, and add the line's ends.
+
+    Closing a comment instead would hide the text inside it.
+    """
+    if "<" not in line and ">" not in line:
+        return line
+    characters = list(line)
+    for mark in reversed(list(_HTML_MARK.finditer(line))):
+        found = mark[0].lower()
+        if mark["end"]:
+            later_ends.add(found)
+        elif mark["start"] and _HTML_ENDS.get(found, f"</{found[1:]}>") not in later_ends:
+            characters[mark.start()] = "&lt;"
+    return "".join(characters)

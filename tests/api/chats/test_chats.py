@@ -3,6 +3,7 @@
 import sqlite3
 import stat
 from contextlib import contextmanager
+from html.parser import HTMLParser
 
 import httpx2
 import pytest
@@ -197,3 +198,36 @@ def test_an_export_has_all_later_turns_outside_code(answer):
     markdown = markdown_of("T", [Turn(text=answer, answer=answer), Turn(text="Next")], {}, read=None)
     assert MarkdownIt().render(markdown).count("<h2>") == 4
     assert MarkdownIt().render(markdown).count("<pre>") == (0 if answer == "`` x" else 2)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        "<!-- note",
+        "<!-- a -->\n<!-- b\n\nc",
+        "- <!-- note",
+        "<div>\n<!-- note",
+        "<!--\n```\n-->",
+        "<?php\necho 1;",
+        "<![CDATA[ x",
+        "<!DOCTYPE html",
+        "<SCRIPT>\nx = 1",
+        "<pre>\nx",
+        "Use a <textarea> here.",
+    ],
+)
+def test_an_export_has_all_later_turns_outside_html(answer):
+    markdown = markdown_of(answer.split("\n")[0], [Turn(answer=answer), Turn(text="Next")], {}, read=None)
+    parser = HTMLParser()
+    tags = []
+    parser.handle_starttag = lambda tag, _: tags.append(tag)
+    parser.feed(MarkdownIt().render(markdown))
+    assert tags.count("h2") == 4
+    assert answer in markdown.replace("&lt;", "<")
+
+
+@pytest.mark.parametrize(
+    "answer", ["`<!--` opens one", "```php\n<?php\n```", "<!-- a\n\nb -->", "<pre>x</pre>", "a < b"]
+)
+def test_an_export_leaves_code_and_complete_html_unchanged(answer):
+    assert answer in markdown_of("T", [Turn(answer=answer)], {}, read=None)
