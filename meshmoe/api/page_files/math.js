@@ -9,7 +9,7 @@ const DISPLAYED = /^(?:\$\$((?:\\[^]|[^\\])+?)\$\$(?!\$)|\\\[((?:\\[^]|[^\\])+?)
 const OPENING = /\n {0,3}(?:\$\$|\\\[) *\n/;
 // Pandoc's rule keeps prices apart from formulas: no space inside either dollar sign, and no digit after the second.
 // By the rule of words.js, the second also begins no other word, and neither is only mentioned in quotes or brackets.
-const INLINE = /^(?:\$(?![\s$)\]},;:?@#"'/])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`([{"/]))\$(?![\w({@#$])|\\\(((?:\\[^]|[^\\])+?)\\\))/;
+const INLINE = /^(?:\$(?![\s$)\]},;:?@#"'/])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`([{"/]))\$(?![\w({@#$]|\.\d)|\\\(((?:\\[^]|[^\\])+?)\\\))/;
 const SPACED = /^\$ ([^$`\n]+) \$(?! ?\d|[\w$])/; // as Qwen writes them
 // In a formula, a word has an operator or nothing on each side. In prose, it has a space and then another word or value.
 const WORD_IN_PROSE = /\p{L}{2}[\p{Pe}"'.,;:!?]* +(?![-+*/=<>×·÷≈≤≥≠|] )|(?<! [-+*/=<>×·÷≈≤≥≠|]) +[\p{Ps}"']*\p{L}{2}/u;
