@@ -44,6 +44,10 @@ _LANGUAGES = {
 _DOUBLE_BYTE = ("shift_jis", "euc-kr", "gb18030", "big5")
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _NOT_ASCII = re.compile(rb"[\x80-\xff]+")
+_JIS_ESCAPE = re.compile(rb"\x1b\$[@B]")
+"""Starts Japanese text in ISO-2022-JP, whose bytes are all ASCII and therefore valid UTF-8 too."""
+_EURO_SIGNS = {"gb18030": b"\x80", "big5hkscs": b"\xa3\xe1"}
+"""Windows writes these bytes and browsers read them, but Python's codecs refuse them."""
 
 
 class UnknownEncodingError(UnreadableFileError):
@@ -70,6 +74,8 @@ def read_text(data: bytes, encoding: str = "", language: str = "") -> Document:
     has_mark = data.startswith(_BYTE_ORDER_MARKS)
     if encoding:
         return _read_as(data, unicode, unicode) if has_mark else _read_as(data, _codec(encoding), encoding)
+    if _JIS_ESCAPE.search(data) and data.isascii() and unicode == "utf-8":
+        raise UnknownEncodingError("may be in iso-2022-jp", "iso-2022-jp", "utf-8")
     text = _decoded(data, unicode)
     if text is not None:
         document = Document(_checked(text))
@@ -152,16 +158,28 @@ def _codec(label: str) -> str:
     return codecs.lookup("gb18030" if name == "gbk" else name).name
 
 
+def _read_euro_sign(error: UnicodeError) -> tuple[str, int]:
+    """Handle a decoding error that is only one of `_EURO_SIGNS`, and raise any other."""
+    if isinstance(error, UnicodeDecodeError):
+        sign = _EURO_SIGNS.get(error.encoding)
+        if sign and error.object.startswith(sign, error.start):
+            return "€", error.start + len(sign)
+    raise error
+
+
+codecs.register_error("meshmoe.euro", _read_euro_sign)
+
+
 def _decoded(data: bytes, codec: str) -> str | None:
     try:
-        return data.decode(codec)
+        return data.decode(codec, "meshmoe.euro")
     except UnicodeDecodeError:
         return None
 
 
 def _first_bad_line(data: bytes, codec: str) -> int:
     try:
-        data.decode(codec)
+        data.decode(codec, "meshmoe.euro")
     except UnicodeDecodeError as error:
         return error.object[: error.start].decode(codec, "replace").count("\n") + 1
     return 0

@@ -164,3 +164,15 @@ def test_text_is_not_taken_for_base64(text):
 def test_a_binary_file_is_refused(data):
     with pytest.raises(UnreadableFileError, match="is not plain text"):
         read_text(data)
+
+
+@pytest.mark.parametrize(("label", "data"), [("gbk", b"\xd6\xd0\x805,\x80"), ("big5", "中€5,€".encode("cp950"))])
+def test_the_euro_sign_of_chinese_windows_is_read(label, data):
+    assert read_text(data, label).text == "中€5,€"
+
+
+def test_japanese_mail_is_not_taken_for_ascii():
+    data = "これはテストです".encode("iso2022_jp")
+    with pytest.raises(UnknownEncodingError, match="iso-2022-jp"):
+        read_text(data)
+    assert read_text(data, "iso-2022-jp").text == "これはテストです"

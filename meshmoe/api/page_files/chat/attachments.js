@@ -12,7 +12,7 @@ const ENCODINGS = {
   "windows-1251": "Cyrillic", "koi8-r": "Cyrillic", "windows-1253": "Greek", "windows-1254": "Turkish", "windows-1255": "Hebrew",
   "windows-1256": "Arabic", "windows-1258": "Vietnamese", "windows-874": "Thai", shift_jis: "Japanese", "euc-jp": "Japanese",
   "euc-kr": "Korean", gb18030: "Simplified Chinese", big5: "Traditional Chinese", macintosh: "Excel for Mac",
-  "utf-16le": "Unicode", "utf-16be": "Unicode",
+  ibm866: "Cyrillic for DOS", "iso-2022-jp": "Japanese mail", "utf-16le": "Unicode", "utf-16be": "Unicode",
 };
 const SAMPLE_BYTES = 40;
 
