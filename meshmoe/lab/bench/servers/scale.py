@@ -94,10 +94,17 @@ class _ScaleRows:
         }
 
     async def _idle(self, _client: Client) -> Readings:
+        """Measure twice, because a node that has just settled still deletes spare experts and times itself."""
+        first = await self._idle_percent()
+        await trio.sleep(2 * self._workload.idle_s)
+        later = await self._idle_percent()
+        return {("an idle node, just after settling", "% of a core"): first, ("an idle node", "% of a core"): later}
+
+    async def _idle_percent(self) -> float:
         before_s = self._cpu_s()
         await trio.sleep(self._workload.idle_s)
         used_s = median(now - then for now, then in zip(self._cpu_s(), before_s, strict=True))
-        return {("an idle node", "% of a core"): 100 * used_s / self._workload.idle_s}
+        return 100 * used_s / self._workload.idle_s
 
     async def _decode(self, client: Client) -> Readings:
         return {("decode", "tokens/s"): await self._decode_rate(client)}
