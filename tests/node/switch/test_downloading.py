@@ -18,12 +18,13 @@ from meshmoe.library.hub.parts import HubParts
 from meshmoe.library.hub.staging import Staging
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store import expert_store, incoming, partial
+from meshmoe.native import packed_cache
 from meshmoe.node.node import Node
 from meshmoe.node.switch import downloading
 from meshmoe.status import availability
 from tests.library.hub.hub_in_process import in_this_process
-from tests.library.hub.hub_support import REPO, Hub, open_hub
-from tests.model.store.stores import small_gguf
+from tests.library.hub.hub_support import COMMIT, REPO, Hub, open_hub
+from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, READY_TIMEOUT_S, TestMesh, open_test_mesh, written, written_alone
 
 pytestmark = pytest.mark.slow
@@ -58,7 +59,7 @@ class Disks:
         monkeypatch.setattr(shutil, "disk_usage", self.usage)
         monkeypatch.setattr(incoming, "disk_usage", self.usage)
         for module in (partial, expert_store, downloading):  # That reserve is almost as large as one of these disks.
-            monkeypatch.setattr(module, "SPARE_BYTES", 0)
+            monkeypatch.setattr(module, "SPARE_BYTES", 256 << 10)
 
     def usage(self, path: Path):
         real = self._real(path)
@@ -99,6 +100,34 @@ async def all_serve(nodes: list[Node], model: Path) -> None:
 
 def expert_bytes(model: Path) -> int:
     return Checkpoint.open(model).manifest().expert_bytes_total
+
+
+@pytest.mark.parametrize("lost", "abcd")
+def test_four_nodes_with_small_disks_share_a_model_and_lose_any_one(tmp_path, model, hub, monkeypatch, lost) -> None:
+    monkeypatch.setattr(availability, "CRASH_WAIT_S", 2.0)
+    if lost in "bd":
+        map_small_experts(monkeypatch)
+        monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 10 << 30)  # Spare experts give way to this reserve.
+    half_bytes = model.stat().st_size // 2
+    disks = Disks(tmp_path, half_bytes - 1, monkeypatch)
+    whole = Checkpoint.open(model)
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            nodes = await start(mesh, "abcd", 0.37)
+            assert await nodes[0].switcher.use(REPO) == (NAME, True)
+            await all_serve(nodes, model)
+            assert {node.model_source.manifest for node in nodes} == {whole.manifest()}
+            assert {node.model_source.origin for node in nodes} == {f"{REPO}@{COMMIT}"}
+            assert hub.sent_bytes - whole.trunk_bytes <= 1.2 * expert_bytes(model)
+            await mesh.remove(nodes.pop("abcd".index(lost)))
+            shutil.rmtree(tmp_path / lost)
+            await all_serve(nodes, model)
+            assert hub.sent_bytes - whole.trunk_bytes <= 1.7 * expert_bytes(model)
+
+    trio.run(main)
+    assert len(disks.peak_bytes) == 4
+    assert max(disks.peak_bytes.values()) < half_bytes
 
 
 def test_disks_that_are_too_small_are_refused_before_the_download(tmp_path, model, hub, monkeypatch) -> None:
