@@ -18,7 +18,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
 from meshmoe.library.finding import DIGEST_CHARS, find, paths_of
 from meshmoe.library.history import Choice, log_following, log_using_peers
-from meshmoe.library.places import list_copies
+from meshmoe.library.places import list_copies, modelfile_named
 from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.switching.machine import ModelChosen
 from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
@@ -104,6 +104,7 @@ class Arrival:
 
         Raises:
             CheckpointError: The model is missing or not usable, and no peer can supply it.
+            JoinError: The mesh serves it without the Modelfile that its name has.
         """
         settings = self._settings
         switcher = self._switcher
@@ -181,7 +182,8 @@ class Arrival:
         if settings.model is None:
             return None
         try:
-            return await open_model(settings.model, settings.cache_dir, progress, settings, asked=self._asked())
+            asked = await trio.to_thread.run_sync(self._asked)
+            return await open_model(settings.model, settings.cache_dir, progress, settings, asked=asked)
         except CheckpointError as error:
             is_current = self._switcher.history.is_current(str(settings.model))
             if not is_current or not await trio.to_thread.run_sync(is_returning, settings):
@@ -190,17 +192,24 @@ class Arrival:
             return None
 
     def _asked(self) -> str:
-        """Return the name that chooses the Modelfile of ``--model``. A mesh that has had none keeps its model."""
+        """Return the name that chooses the Modelfile of ``--model``. Blocks.
+
+        Raises:
+            JoinError: The mesh serves these weights without that Modelfile, which only a switch can add.
+        """
         settings = self._settings
+        history = self._switcher.history
         assert settings.model is not None
-        known = [one for one in self._switcher.history.models if one.path == str(model_path(settings.model))]
-        if self._has_company and self.is_member and known and not any(one.ollama_name for one in known):
-            if settings.model.parent.name == "blobs":
-                logger.warning(
-                    "this mesh serves %s without its Modelfile: `meshmoe model use NAME` adds it", settings.model_asked
-                )
-            return ""
-        return settings.model_asked
+        known = [one for one in history.models if one.path == str(model_path(settings.model))]
+        if not (self._has_company and self.is_member and known) or any(one.ollama_name for one in known):
+            return settings.model_asked
+        modelfile = modelfile_named(settings.model_asked, settings.model)
+        if modelfile is not None and history.is_current(str(settings.model)):
+            raise JoinError(
+                f"this node's mesh serves the weights of {modelfile.name} without its Modelfile: start without "
+                f"--model, and add it with `meshmoe model use {modelfile.name}`"
+            )
+        return ""
 
     async def _open_last_run(self, progress: Progress) -> ModelSource | None:
         """Open the model that was run last while the node shared none, if it is still usable."""
