@@ -90,7 +90,7 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
     except RequestError as error:
         if error.code != "model_not_found":
             raise
-        if (files := (await request.app.state.choices.on_disk(request)).get(name)) is not None:
+        if (files := (await registry.shareable()).get(name)) is not None:
             return await _place(node, name, await _read_needs(node, files.path), is_offered=False)
         if (model := recommended_model(name)) is None:
             raise

@@ -17,6 +17,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.inventory import StoredModel
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.node.local.directory import ModelDirectory
 from meshmoe.status.schema import SharedModelStatus, SwitchStatus
 from tests.browser.support import assert_accessible, card, limit, send
 from tests.docs.machine import Machine
@@ -64,7 +65,7 @@ def table(url, opened, service, monkeypatch):
     async def stored_models(*_):
         return list(stored)
 
-    async def on_disk(*_):
+    async def shareable(*_):
         return {one.full_name: None for one in stored if one.place == "fetched" and not one.is_interrupted}
 
     stored = []
@@ -72,7 +73,7 @@ def table(url, opened, service, monkeypatch):
     service.status = lambda: status
     monkeypatch.setattr(choices, "may_change_models", lambda _: True)
     monkeypatch.setattr(choices.ModelChoices, "stored", stored_models)
-    monkeypatch.setattr(choices.ModelChoices, "on_disk", on_disk)
+    monkeypatch.setattr(ModelDirectory, "shareable", shareable)
     page = opened(url)
     page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
     return SimpleNamespace(page=page, status=status, stored=stored)

@@ -2,15 +2,20 @@
 
 import hashlib
 import json
+from pathlib import Path
 
 import pytest
 from huggingface_hub import constants
 from msgspec.structs import replace
 
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.cli.chat import placing
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir, storage_dir
-from meshmoe.library.places import place_for, remember
+from meshmoe.library.created import CreatedModel
+from meshmoe.library.creating import save_created
+from meshmoe.library.places import own_models_dir, place_for, remember
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
@@ -131,6 +136,22 @@ def test_a_shared_model_that_may_sleep_is_not_said_to_stay_loaded(served, invoke
     assert "`meshmoe stop`" in invoke("ps").stdout
     status.shared_models = [replace(shared, is_current=False)]
     assert invoke("stop", "edge-12m").exit_code == 0
+
+
+def test_disk_names_a_download_as_list_does(invoke):
+    downloaded("Org/One")
+    assert "Org/One" in invoke("list").stdout
+    assert "download of Org/One " in invoke("disk").stdout
+
+
+def test_sharing_a_created_model_never_drops_its_modelfile(served, invoke, monkeypatch):
+    directory = downloaded("Org/One")
+    save_created(own_models_dir(), CreatedModel(Modelfile("pirate:latest"), "Org/One", str(directory), 1, 0))
+    assert "give its weights" in invoke("model", "use", "pirate").stderr
+    monkeypatch.setattr(placing, "switch_on_demand", lambda *_: "Org-One")
+    for name, expected in (("pirate:latest", "pirate:latest"), ("Org/One", "Org-One")):
+        monkeypatch.setattr(placing, "ask_place", lambda _, name: placing.Place(name, "mesh", ""))
+        assert placing.place_model(Path(), name, is_agreed=True) == expected
 
 
 def test_rm_deletes_several_models(invoke):

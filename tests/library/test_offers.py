@@ -19,7 +19,7 @@ from meshmoe.node.local.copying import FileRequest, ask_member
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.library.hub.hub_support import REPO, environment, open_hub
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
-from tests.node.local.support import client_of, complete, in_trio, tokens_of
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
 
 NO_HUB = {"HF_HUB_OFFLINE": "1", "MESHMOE_OLLAMA_REGISTRY": "off"}
@@ -114,6 +114,17 @@ async def test_an_embedder_in_a_members_hub_cache_survives_that_member(tiny, tmp
         assert status == 0, output
         await mesh.remove(a)
         assert (await client.post("/api/embed", json=request)).json()["embeddings"] == expected
+
+
+@pytest.mark.slow
+@in_trio
+async def test_without_local_memory_a_download_is_private_but_can_be_shared(tiny, tmp_path):
+    install(tiny(seed=1), models_of(tmp_path / "one"), "Org/Private")
+    async with open_test_mesh(tmp_path) as mesh:
+        a, b, _ = await two_nodes(mesh, tiny, tmp_path, local_memory_bytes=0)
+        assert not await ask_member(b.models.forwarding, "a", FileRequest("Org/Private", "a", "config.json", 0, 9))
+        assert not a.models.status()
+        assert "Org/Private" in await a.models.shareable()
 
 
 @pytest.mark.parametrize("name", ["../a", "a/b", "a\\b", ".origin", "C:a", "", "a\n"])

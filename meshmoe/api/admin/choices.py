@@ -7,8 +7,6 @@ pass. Nothing here contacts a hub.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 import trio
@@ -25,12 +23,10 @@ from meshmoe.library.listing import ModelRow, list_models
 from meshmoe.library.matching import NAME_CHARS_MAX, best_match, is_among
 from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
-from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
-from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.local.catalog import Weights
 from meshmoe.node.local.download import pullable_name
-from meshmoe.node.local.usage import read_usage
 from meshmoe.status.schema import NodeStatus
 
 _OUTLINES_MAX = 256
@@ -85,47 +81,13 @@ class ModelEstimate(msgspec.Struct, kw_only=True):
     tokens_per_s: float | None = None
 
 
-class _Files(msgspec.Struct, frozen=True):
-    """A model on this machine. ``stamp`` changes when its files do."""
-
-    path: Path
-    size_bytes: int
-    stamp: str
-
-
 class ModelChoices:
-    """Finds the models on a node's machine, and caches what their headers say."""
+    """Lists the models on a node's machine, and caches what their headers say."""
 
     def __init__(self) -> None:
-        self._catalog: Catalog | None = None
-        self._outlines: dict[tuple[_Files, tuple[str, str]], ModelOutline] = {}
+        self._outlines: dict[tuple[Weights, tuple[str, str]], ModelOutline] = {}
         self._scanning = trio.CapacityLimiter(1)
         self._estimating = trio.CapacityLimiter(1)
-
-    async def on_disk(self, request: Request) -> dict[str, _Files]:
-        """Return the models that generate text, by name: the node's local models, and the mesh's earlier ones."""
-        registry = registry_of(request)
-        if registry.host is None:
-            return {}
-        # The registry's own catalog is empty with --local-memory off, which does not prevent a switch.
-        self._catalog = self._catalog or Catalog.of_node(registry.host.settings)
-        catalog = self._catalog
-        state_dir = registry.host.settings.state_dir
-        history = request.app.state.service.switcher.history
-
-        def scan() -> dict[str, _Files]:
-            catalog.added = [Path(path) for path in read_usage(state_dir).paths]
-            entries = [entry for entry in catalog.scan().values() if entry.kind == "generate"]
-            found = {entry.name: _Files(entry.path, entry.weights.size_bytes, entry.stamp) for entry in entries}
-            for known in reversed(history.models):
-                path = Path(known.path)
-                if known.has_files() and not any(one.path in (path, path.parent) for one in found.values()):
-                    with suppress(OSError):
-                        size_bytes = sum(file.stat().st_size for file in weight_files(path))
-                        found.setdefault(known.ref.name, _Files(path, size_bytes, known.ref.digest))
-            return found
-
-        return await trio.to_thread.run_sync(scan, limiter=self._scanning, abandon_on_cancel=True)
 
     async def stored(self, request: Request) -> list[StoredModel]:
         """List all that this machine has of models, as ``meshmoe list`` does."""
@@ -133,7 +95,7 @@ class ModelChoices:
             return []
         return await trio.to_thread.run_sync(stored_models, limiter=self._scanning, abandon_on_cancel=True)
 
-    async def estimate(self, request: Request, model: _Files | RecommendedModel, status: NodeStatus) -> ModelEstimate:
+    async def estimate(self, request: Request, model: Weights | RecommendedModel, status: NodeStatus) -> ModelEstimate:
         """Estimate how a model would do on the mesh. Raises `MeshmoeError` if it is damaged or not supported."""
 
         def work() -> ModelEstimate:
@@ -174,10 +136,10 @@ async def list_choices(request: Request) -> JsonResponse:
     choices: ModelChoices = request.app.state.choices
     await registry_of(request).refresh()
     stored = await choices.stored(request)
-    on_disk = await choices.on_disk(request)
+    shareable = await registry_of(request).shareable()
     status: NodeStatus = request.app.state.service.status()
     listed = list_models(status, stored, request.app.state.downloads.values())
-    rows = [_choice(row, on_disk) for row in listed if row.is_offered or row.place not in ("bundled", "packed")]
+    rows = [_choice(row, shareable) for row in listed if row.is_offered or row.place not in ("bundled", "packed")]
     if status.switch is not None and (target := _row_of(status.switch.model, rows)) is not None:
         target.is_switch_target = True
     for model in RECOMMENDED:
@@ -193,18 +155,18 @@ async def list_choices(request: Request) -> JsonResponse:
     return JsonResponse({"catalog": rows, "may_change": may_change_models(request)})
 
 
-def _choice(row: ModelRow, on_disk: Collection[str] = ()) -> ModelChoice:
+def _choice(row: ModelRow, shareable: Collection[str] = ()) -> ModelChoice:
     model = next((one for one in RECOMMENDED if _is_recommended(one, row)), None)
     if model is not None and row.is_interrupted:  # A download stores its short name only when it is complete.
         row = msgspec.structs.replace(row, name=model.name)
-    is_here = row.full_name in on_disk and row.shared is None and not row.is_interrupted
+    is_here = row.full_name in shareable and row.shared is None and not row.is_interrupted
     is_open = row.shared is not None and row.shared.is_current and row.state in ("loaded", "asleep")
     return ModelChoice(
         **msgspec.structs.asdict(row),
         description="" if model is None else model.description,
         command=f"meshmoe {'pull' if row.is_interrupted else 'model use'} {system.shell_word(row.name)}",
         can_be_deleted=row.place in _OURS and row.state != "downloading",
-        can_be_shared=is_here,
+        can_be_shared=is_here and row.place != "created",  # the mesh would get only its weights
         has_estimate=is_here or row.place == "recommended" or is_open,
     )
 
@@ -233,8 +195,9 @@ async def one_choice(request: Request) -> JsonResponse:
     status: NodeStatus = request.app.state.feed.status()
     if status.model is not None and name == status.model.name:
         return JsonResponse(_of_served(status, status.model.context_tokens))
-    on_disk = await choices.on_disk(request)
-    model = on_disk.get(name) or next((one for one in RECOMMENDED if name in (one.name, one.hub_name)), None)
+    await registry_of(request).refresh()
+    shareable = await registry_of(request).shareable()
+    model = shareable.get(name) or next((one for one in RECOMMENDED if name in (one.name, one.hub_name)), None)
     if model is None:
         what = f"the model {name[:NAME_CHARS_MAX]!r} is neither on this machine nor recommended"
         raise RequestError(what, code="model_not_found", http_status=404)

@@ -44,6 +44,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.library.listing import ModelRow
+from meshmoe.library.matching import Names
 from meshmoe.library.recommended import require_hub_name
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
@@ -318,12 +319,14 @@ async def mesh_model(request: Request) -> ASGIApp:
     if body.name and body.download:
         wanted = require_hub_name(body.name)
     elif body.name:
-        if (entry := await registry_of(request).own_entry(body.name)) is not None:
-            wanted = entry.path
-        elif (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:
-            wanted = files.path
+        await registry_of(request).refresh()
+        files = await registry_of(request).shareable()
+        if body.name in files:
+            wanted = files[body.name].path
         elif (known := await trio.to_thread.run_sync(switcher.history.called, body.name)) is not None:
             wanted = known.ref
+        elif names := Names(files).exactly(body.name):
+            wanted = files[names[0]].path
         elif holders := registry_of(request).holders_of(body.name):
             what = (
                 f"{body.name} is on {holders[0]}: run `meshmoe model use NAME` there, or first `meshmoe pull NAME` here"

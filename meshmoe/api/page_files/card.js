@@ -175,7 +175,9 @@ export class Card {
     this.showStep(STAGES.checking);
     const { model, place, text } = await call("mesh/place", "POST", { model: this.name });
     if (place === "mesh") {
-      if (confirm(`${text}. Share it with the mesh?`)) this.view.onChosen(await this.switch(model));
+      if (!confirm(`${text}. Share it with the mesh?`)) return;
+      const shared = await this.switch(model);
+      this.view.onChosen(this.model.place === "created" ? model : shared); // only its own name has its Modelfile
     } else if (place !== "nowhere" || confirm(`${text}. Try to page it from disk, which is slow?`)) {
       this.view.onChosen(model);
     }

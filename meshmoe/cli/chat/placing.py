@@ -18,7 +18,8 @@ from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
-from meshmoe.library.places import find_named
+from meshmoe.library.created import find_created
+from meshmoe.library.places import find_named, own_models_dir
 
 
 class Place(msgspec.Struct):
@@ -74,4 +75,6 @@ def place_model(socket_path: Path, model: str | Path, *, is_agreed: bool = False
         return found.model
     if not (is_agreed or (can_ask() and click.confirm(f"{found.text}. Switch the mesh to it?", err=True))):
         raise ConfigError(f"{found.text}: `meshmoe model use {system.shell_word(str(model))}` switches to it")
-    return switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)
+    shared = switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)
+    # The mesh shares only the weights of a created model. Its Modelfile comes with its own name.
+    return shared if find_created(own_models_dir(), found.model) is None else found.model

@@ -24,7 +24,7 @@ from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note,
 from meshmoe.core.units import format_size
 from meshmoe.library.created import created_dir
 from meshmoe.library.dependents import what_depends_on
-from meshmoe.library.inventory import directory_bytes, folders, folders_bytes
+from meshmoe.library.inventory import directory_bytes, folders, folders_bytes, stored_models
 from meshmoe.library.places import list_copies
 from meshmoe.state.paths import (
     CHATS_FILE,
@@ -129,7 +129,12 @@ def _running_node(socket_path: Path | None) -> str:
 def _show() -> None:
     weights = list(folders())
     others = [(one.size_bytes, one.what, str(one.place)) for one in _other_files()]
-    rows = [(one.size_bytes, _WEIGHTS[one.kind].format(one.name), str(one.directory)) for one in weights] + others
+    models = [model for model in reversed(stored_models()) if model.place in ("fetched", "peers")]
+    names = {place: model.name for model in models for place in (Path(model.path), *Path(model.path).parents)}
+    rows = list(others)
+    for folder in weights:
+        name = names.get(folder.directory.resolve(), folder.name)  # as `meshmoe list` has it
+        rows.append((folder.size_bytes, _WEIGHTS[folder.kind].format(name), str(folder.directory)))
     total_bytes = folders_bytes(weights) + sum(row[0] for row in others)
     width = max((len(what) for _, what, _ in rows), default=0)
     for size_bytes, what, place in sorted(rows, reverse=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -135,6 +136,12 @@ class ModelDirectory:
     def _node(self) -> Host:
         return self.host or MeshModel()
 
+    @property
+    def _entries(self) -> dict[str, CatalogEntry]:
+        """The listed models that clients and peers may see, which with ``--local-memory off`` are none."""
+        is_off = self.host is not None and self.host.settings.local_memory_bytes == 0
+        return {} if is_off else self._listing.entries
+
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
         await self._listing.refresh()
@@ -157,7 +164,7 @@ class ModelDirectory:
         if (name := self._name_at(path, real_path)) is not None:
             return name
         name = await trio.to_thread.run_sync(_checked_name, path, self._node.settings.cache_dir)
-        replaced = self._listing.entries.get(name)  # of two files with one name, the one that was run last is meant
+        replaced = self._entries.get(name)  # of two files with one name, the one that was run last is meant
         others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
         await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
         await self._listing.refresh(is_needed=True)
@@ -218,7 +225,7 @@ class ModelDirectory:
         absent = [] if network is None else network.peers.roster.unavailable(network.gossip.view.nodes)
         remembered = [record.models or {} for record in absent]
         shared = self._node.model_source, self._shared_models(), self.mesh.model_name, self.mesh.model_aliases
-        key = self._listing.entries, announced, remembered, shared
+        key = self._entries, announced, remembered, shared
         index = self._indexed[1] if self._indexed is not None and self._indexed[0] == key else None
         if index is None:
             theirs = [model for models in announced for model in models]
@@ -228,7 +235,7 @@ class ModelDirectory:
         return index
 
     def _build_index(self, peers_names: Sequence[str], peers_exact: set[str]) -> _Index:
-        entries = self._listing.entries.values()
+        entries = self._entries.values()
         source = self._node.model_source
         names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
         same = []
@@ -255,7 +262,7 @@ class ModelDirectory:
 
     def _short_name(self, names: Sequence[str]) -> str:
         """Return the short name with which a model that has these names was pulled, on any member. It may be empty."""
-        entries = [self._listing.entries[name] for name in names if name in self._listing.entries]
+        entries = [self._entries[name] for name in names if name in self._entries]
         if any("@" in entry.name for entry in entries):  # the short name means an update of it now
             return ""
         origins = [parse_hub_name(name) for name in names if name.startswith(f"{LIBRARY_HOST}/")]
@@ -332,13 +339,23 @@ class ModelDirectory:
         views = self._node.network.peers.serving() if self._node.network is not None else {}
         return {node: view for node, view in views.items() if view.takes_requests}
 
-    async def own_entry(self, name: str) -> CatalogEntry | None:
-        """Return the files of this node's local model that generates text and has exactly this name."""
-        await self.refresh()
-        entry = self._own().get(name)
-        return entry if entry is not None and entry.kind == "generate" and not entry.created else None
-
     # -- the shared models -------------------------------------------------------------------------------------------
+
+    async def shareable(self) -> dict[str, Weights]:
+        """Return the files that the mesh can switch to, by full name: those in the latest listing, and earlier models.
+
+        ``--local-memory off`` does not hide them, because it does not prevent a switch.
+        """
+        entries = [one for one in self._listing.entries.values() if one.kind == "generate" and one.has_files]
+        found = {entry.name: replace(entry.weights, path=entry.path) for entry in entries}
+        for known in reversed(() if self._switcher is None else self._switcher.history.models):
+            path = Path(known.path)
+            is_listed = any(one.path in (path, path.parent) for one in found.values())
+            if known.path and not is_listed and await trio.to_thread.run_sync(known.has_files, abandon_on_cancel=True):
+                ref = known.ref
+                size_bytes = ref.trunk_bytes + ref.expert_bytes_total
+                found.setdefault(ref.name, Weights(ref.name, path, "generate", size_bytes, 0, ref.digest[:16]))
+        return found
 
     def _shared_models(self) -> tuple[SharedModel, ...]:
         return () if self._shared is None else self._shared.models()
@@ -348,7 +365,7 @@ class ModelDirectory:
         index = self._index()
         pulled = [one for one in index.mesh if one.startswith(f"{LIBRARY_HOST}/")]
         for one in (name, source.ollama_name, *pulled) if source is not None else ():
-            entry = self._listing.entries.get(one)
+            entry = self._entries.get(one)
             if entry is not None and entry.modelfile is not None and entry.weights in index.shared_weights:
                 return entry.modelfile
         return None
@@ -368,7 +385,7 @@ class ModelDirectory:
             return selection.entry
         names = [selection.listed_name, *(self.mesh_names() if selection.name == self.mesh.model_name else ())]
         index = self._index()
-        entries = filter(None, map(self._listing.entries.get, names))
+        entries = filter(None, map(self._entries.get, names))
         return next((one for one in entries if one.weights in index.shared_weights or self._on_shared(one)), None)
 
     def _names_of_waiting(self, ref: ModelRef) -> list[str]:
@@ -377,7 +394,7 @@ class ModelDirectory:
         if known is None or not known.path:
             return [ref.hub_name]
         path = Path(known.path)
-        same = [one for one in self._listing.entries.values() if _is_same_model((one.path, one.path), (path, path))]
+        same = [one for one in self._entries.values() if _is_same_model((one.path, one.path), (path, path))]
         return _plain_names(same, known.ollama_name) or [ref.hub_name]
 
     def shared_status(self) -> list[SharedModelStatus]:

@@ -73,8 +73,7 @@ class ModelRegistry(ModelSelector):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
         settings = self._node.settings
-        if settings.local_memory_bytes != 0:
-            self._listing.catalog = Catalog.of_node(settings)
+        self._listing.catalog = Catalog.of_node(settings)
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
         self._listing.catalog.added = self._added_paths()
@@ -255,7 +254,7 @@ class ModelRegistry(ModelSelector):
                     await self.spreading.preload(entry)
             await write(Output(None, b"", more=False))
         elif head.path == FILES_PATH:
-            await self._files.serve(self._listing.entries, body, write)
+            await self._files.serve(self._entries, body, write)
         elif self.handler is not None:
             await self.handler(head, body, write)
 

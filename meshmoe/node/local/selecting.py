@@ -123,7 +123,7 @@ class ModelSelector(ModelDirectory):
         return best_match(name, [*groups[:2], [*theirs.exactly(name), *([before] if before in theirs else [])]])
 
     def _not_found(self, name: str) -> RequestError:
-        lost = (one for one in self._listing.entries.values() if not one.has_files and is_among(name, [one.name]))
+        lost = (one for one in self._entries.values() if not one.has_files and is_among(name, [one.name]))
         if (entry := next(lost, None)) is not None and entry.created is not None:
             what = f"the weights that {entry.name} has taken from {entry.created.source} have changed or are gone"
             advice = f"create it again, or delete it with `meshmoe rm {entry.name}`"

@@ -2,13 +2,16 @@
 
 import json
 import shutil
+from dataclasses import replace
 from string import ascii_letters
 
 import gguf
 import pytest
 
+from meshmoe.core.errors import JoinError
 from meshmoe.core.files import model_path
 from meshmoe.model.files.ollama import ollama_models
+from meshmoe.node.arrival import Arrival
 from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
 from tests.node.local.support import client_of, in_trio, install
@@ -142,6 +145,32 @@ async def test_a_model_with_linked_blobs_follows_its_modelfile_as_that_changes(t
         add_to_ollama(root, "mine", **layers | changed)
         await node.models.refresh()
         assert await chatted(client, "mine") == await chatted(client, "control") != before
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_member_refuses_a_modelfile_that_its_mesh_does_not_serve(tmp_path):
+    root = tmp_path / "ollama"
+    add_to_ollama(root, "mine", model=weights_without_template(tmp_path), template=TEMPLATE, system=b"Be brief.")
+    blob = model_path(ollama_models([root])["mine:latest"])
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
+
+        async def restart(asked):
+            arrival = Arrival(replace(node.settings, model_asked=asked), node.switcher)
+            await arrival.open_first_model(digest, lambda *_: None, is_member=True, has_company=True)
+            return arrival.own.manifest.model_digest
+
+        digest = node.model_source.manifest.model_digest
+        assert await restart(str(blob)) == digest
+        with pytest.raises(JoinError, match=r"without its Modelfile.*meshmoe model use mine:latest"):
+            await restart("mine")
+
+        client = await client_of(node, mesh)
+        switch = await client.post("/mesh/model", json={"name": "mine"})
+        assert '"switched":true' in switch.text
+        digest = node.model_source.manifest.model_digest
+        assert await restart("mine") == digest
 
 
 @pytest.mark.slow
