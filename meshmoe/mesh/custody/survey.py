@@ -65,6 +65,11 @@ class Peer:
         return self.view.info is not None and self.view.info.state == "leaving"
 
     @property
+    def is_loading(self) -> bool:
+        """Whether experts of its plan are on their way to it."""
+        return self.view.load is not None and self.view.load.loading_bytes > 0
+
+    @property
     def stores_model(self) -> bool:
         """Whether it has all of the model on disk."""
         return self.view.info is not None and self.view.info.stores_model
@@ -170,9 +175,10 @@ class Survey:
     def _follow(self, peer: Peer, view: NodeView) -> bool:
         """Apply a node's new view, and return whether it matters."""
         old = peer.view
+        was_loading = peer.is_loading
         peer.view = view
         experts = self._sizes.experts
-        has_changed = view.suspect != old.suspect
+        has_changed = view.suspect != old.suspect or peer.is_loading != was_loading
         if view.holdings is not old.holdings:
             peer.held = experts.among(view.holdings.items())
             has_changed = True

@@ -72,8 +72,8 @@ class Vacancies:
         ours = can_be_had & context.book.restored & context.on_disk
         leading = _at_place(places, 0, can_be_had) | second_in_line | ours
         due_first = self._past_grace(leading)
-        due_later = self._overdue(can_be_had - leading - lacking_two, places, 0)
-        due_later |= self._overdue(lacking_two - leading, places, 1)
+        later = can_be_had - leading - self._can_wait()
+        due_later = self._overdue(later - lacking_two, places, 0) | self._overdue(later & lacking_two, places, 1)
         due = due_first | due_later
         in_second_slot = first | second_in_line
         self._openings.remove(context.claim(due - in_second_slot, 0) | context.claim(due & in_second_slot, 1))
@@ -97,6 +97,16 @@ class Vacancies:
             context.out.append(Lost(lost))
 
     # -- waiting ------------------------------------------------------------
+
+    def _can_wait(self) -> ExpertSet:
+        """Return the experts that a later candidate leaves alone, because they are served and a peer is loading.
+
+        The earlier candidates are then slow rather than gone, and a fetch would take the link from them.
+        """
+        context = self._context
+        if not any(peer.is_loading and not peer.view.suspect for peer in context.survey.peers.values()):
+            return NO_EXPERTS
+        return context.survey.held - context.book.resident
 
     def _graced(self, vacant: ExpertSet) -> list[tuple[float, float, ExpertSet]]:
         """Group some vacancies by the end of their grace period, and the time for one node's share of the repair."""
