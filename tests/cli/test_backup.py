@@ -161,6 +161,16 @@ def test_a_damaged_chat_never_replaces_its_whole_copy(tmp_path, machine, invoke,
         assert texts_of(store, "damaged") == ["first", "a message"]
 
 
+def test_a_new_machine_does_not_replace_a_backup_with_an_empty_one(tmp_path, machine, invoke):
+    file = tmp_path / "backup"
+    unpack_earlier_state(machine("old"))
+    invoke("backup", str(file))
+    whole = file.read_bytes()
+    machine("new").mkdir(parents=True)
+    assert "meshmoe restore" in invoke("backup", str(file)).stderr
+    assert file.read_bytes() == whole
+
+
 def test_bad_files_get_one_line_and_stay_as_they_are(tmp_path, machine, invoke):
     state = machine("old")
     unpack_earlier_state(state)

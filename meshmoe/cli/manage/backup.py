@@ -90,6 +90,9 @@ def backup(file: Path, state: Path | None, socket_path: Path) -> None:
             what = f"{state} has {_counted(chats['damaged'], 'damaged chat')}, which {file} may still have whole"
             raise MeshmoeError(f"{what}, so that backup is unchanged: give another file")
         saved = _collect(state)  # after the chats, so that it has the key of each
+        if file.exists() and not (chats["copied"] or saved.keys or saved.presets or saved.terminal_chats):
+            what = f"{state} has no keys, chats or presets, so the backup in {file} is unchanged"
+            raise MeshmoeError(f"{what}: run `meshmoe restore {file}` to bring them back, or give another file")
         database.execute("CREATE TABLE saved (record BLOB)")
         database.execute("INSERT INTO saved VALUES (?)", (msgspec.json.encode(saved),))
     settings_count = len(parse_settings(saved.settings))

@@ -109,7 +109,7 @@ def erase(name: str, yes: bool, socket_path: Path) -> None:
             raise ConfigError(f"this deletes {what} for good: confirm that with --yes")
         click.confirm(f"Delete {what} for good?", abort=True)
     _change_chats(socket_path, name, "DELETE")
-    click.echo(f"deleted {what}")
+    click.echo(f"deleted {what}" + ("" if is_guests else "; a node that is off deletes its part when it returns"))
 
 
 def _change_chats(socket_path: Path, name: str, method: str) -> None:
