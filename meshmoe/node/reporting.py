@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from itertools import islice
 from pathlib import Path
 
@@ -335,7 +335,7 @@ def add_needs(
     status: NodeStatus,
     network: Network,
     availability: Availability,
-    on_disk: frozenset[ExpertId],
+    on_disk: Set[ExpertId],
     slowdowns: Mapping[NodeId, float],
 ) -> int:
     """Record what each member is needed for, and return the number of experts that only absent members have."""

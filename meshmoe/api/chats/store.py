@@ -316,8 +316,8 @@ class StoredChat:
 
     def verify(self) -> None:
         """Read all of its turns and attachments. Raises `DamagedChatError` if one cannot be read."""
-        for holder in (self.head.draft, *self.turns.values()):
-            for file in holder.files:
+        for files in (self.head.draft.files, *(turn.files for turn in self.turns.values())):
+            for file in files:
                 self.account.records("files", self.id, FileContent, file.id)
 
     def turn(self, turn_id: int) -> Turn:

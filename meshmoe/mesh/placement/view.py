@@ -343,8 +343,9 @@ def relative_use(model: ModelBytes, views: Mapping[NodeId, NodeView]) -> list[li
 
 def resident_experts(model: ModelBytes, view: NodeView) -> Mask:
     """Return the ``[layers, experts]`` that a node has published as resident."""
-    held = np.zeros(model.expert_bytes.shape, bool)
+    held: Mask = np.zeros(model.expert_bytes.shape, bool)
+    experts: int = model.expert_bytes.shape[1]
     for layer, bitmap in view.holdings.items():
         if layer < len(held):
-            held[layer] = np.unpackbits(np.frombuffer(bitmap, np.uint8), count=held.shape[1], bitorder="little")
+            held[layer] = np.unpackbits(np.frombuffer(bitmap, np.uint8), count=experts, bitorder="little")
     return held

@@ -228,7 +228,7 @@ class UsageBook:
     def request(self, caller: str, name: str, route: str, log_level: int) -> Iterator[RequestMeter]:
         """Count a caller's request for the duration of the block, and log it if this node has computed for it."""
         self._names[caller] = name
-        self._own.callers[caller] = self._own.callers.pop(caller, None) or KeyUsage(caller)  # the latest is last
+        self._own.callers[caller] = self._own.callers.pop(caller, KeyUsage(caller))  # the latest is last
         meter = RequestMeter(self._own.callers[caller])
         began_s = perf_counter()
         meter.count(1)

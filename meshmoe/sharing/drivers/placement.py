@@ -121,7 +121,8 @@ class PlacementDriver:
             last: Mask | None = unpack_held(held, model)
         else:
             last = None if file is None else file.read(model)
-            before = before or (file and file.read_settled())
+            if before is None and file is not None:
+                before = file.read_settled()
         self.planner = Planner(node_run.node, model, rng, now_s, last, before)
         self.keeper = DemandKeeper(layers, experts, settings.demand_half_life_s, now_s)
         self.changes: deque[ExchangeStatus] = deque(maxlen=_CHANGES_KEPT)

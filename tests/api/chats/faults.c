@@ -21,9 +21,15 @@ int calls_so_far(void) { return calls; }
 
 static int fails(int needs_space) {
     int number = __atomic_fetch_add(&calls, 1, __ATOMIC_RELAXED);
-    if (fault == KILL && number == at) raise(SIGKILL);
-    if (fault == IO_ERROR && number == at) return errno = EIO;
-    if (fault == FULL && number >= at && needs_space) return errno = ENOSPC;
+    if (fault == KILL && number == at) {
+        raise(SIGKILL);
+    }
+    if (fault == IO_ERROR && number == at) {
+        return errno = EIO;
+    }
+    if (fault == FULL && number >= at && needs_space) {
+        return errno = ENOSPC;
+    }
     return 0;
 }
 
@@ -32,10 +38,11 @@ static int is_file(int descriptor) {
     return descriptor > 2 && !fstat(descriptor, &info) && S_ISREG(info.st_mode);
 }
 
-#define WRAP(type, name, parameters, arguments, has_failed)        \
-    type name parameters {                                         \
-        if (has_failed) return -1;                                 \
-        return ((type(*) parameters)dlsym(RTLD_NEXT, #name))arguments; \
+#define WRAP(type, name, parameters, arguments, has_failed)                                                            \
+    type name parameters {                                                                                             \
+        if (has_failed)                                                                                                \
+            return -1;                                                                                                 \
+        return ((type(*) parameters)dlsym(RTLD_NEXT, #name))arguments;                                                 \
     }
 
 WRAP(ssize_t, write, (int file, const void *data, size_t size), (file, data, size), is_file(file) && fails(1))
