@@ -76,9 +76,10 @@ class ExpertIntake:
         """The experts that custody may not claim yet."""
         self._has_written = trio.Event()
 
-    async def run(self) -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Own the tasks, until cancelled."""
         async with trio.open_nursery() as self._nursery:
+            task_status.started()
             if self._files.is_from_peers:
                 await self._keep_synced()
             await trio.sleep_forever()

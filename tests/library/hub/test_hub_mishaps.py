@@ -177,6 +177,7 @@ def test_weights_that_two_names_share_are_counted_once(user: NewUser) -> None:
     for name in one.names:
         one.pull(name=name)
     size = format_size((one.hub.directory / GGUF).stat().st_size)
+    assert one.run("disk", "--clean").exit_code == 0  # the total includes the cached tokenizer
     assert f"{size}  in all" in one.run("disk").output
     output = one.run("rm", REPO).output
     assert output.startswith("deleted 0 B")

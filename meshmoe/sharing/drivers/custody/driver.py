@@ -182,7 +182,7 @@ class CustodyDriver(CustodyInputs):
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             await trio.to_thread.run_sync(self.reloader.announce_copy)  # before the first expert is written
-            nursery.start_soon(self.intake.run)
+            await nursery.start(self.intake.run)
             nursery.start_soon(self._follow_view)
             nursery.start_soon(self._each_second)
             nursery.start_soon(self.reloader.run, self.intake)
