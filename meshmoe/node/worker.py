@@ -370,7 +370,9 @@ async def open_worker(
         if is_large or source.planned:
             fits = custody.budget.size_of(ExpertSet.of(source.planned)) <= custody.budget.memory_bytes
             share = source.planned if source.planned and (fits or maps) else source.share
-            plans = PlanFile(settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share)
+            plans = await trio.to_thread.run_sync(
+                PlanFile, settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share
+            )
         earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
         before = None if earlier is None else earlier.snapshot_for(node_run.node, custody.budget.memory_bytes)
         placement = PlacementDriver(

@@ -39,7 +39,7 @@ class PlanFile:
     """The file in a state directory. Without it a node only moves more weights, so its errors are ignored."""
 
     def __init__(self, directory: Path, model_digest: str, memory_bytes: int, share: Collection[ExpertId] = ()) -> None:
-        """Use the file for a model, on a node with this capacity.
+        """Read the file for a model, on a node with this capacity. Blocks.
 
         ``share`` is `ModelSource.share`. It stands in for a stored plan, because the first node to load the new model
         would otherwise plan to hold all of it.
@@ -49,27 +49,28 @@ class PlanFile:
         self._earlier_path = directory / _ONLY_PLAN
         self._model_digest = model_digest
         self._memory_bytes = memory_bytes
+        self._at_start = self._read_stored()
 
     def read(self, model: ModelBytes) -> Mask | None:
-        """Return the experts of the stored plan, or None if there is none for this model and capacity. Blocks."""
+        """Return the experts of the stored plan, or None if there is none for this model and capacity."""
         if self._share:
             held = np.zeros(model.expert_bytes.shape, bool)
             for expert in self._share:
                 held[expert] = True
             return held
-        stored = self._stored()
+        stored = self._at_start
         try:
             return None if stored is None else unpack_held(stored.held, model)
         except ValueError:
             return None
 
     def read_settled(self) -> PlannerSnapshot | None:
-        """Return the stored `Planner.settled` for a process without any counts of its workload, if any. Blocks."""
-        stored = self._stored()
+        """Return the stored `Planner.settled` for a process without any counts of its workload, if any."""
+        stored = self._at_start
         settled = None if stored is None else stored.settled
         return settled and msgspec.structs.replace(settled, use_version=0)
 
-    def _stored(self) -> _Stored | None:
+    def _read_stored(self) -> _Stored | None:
         try:
             path = self._path if self._path.exists() else self._earlier_path
             stored = _STORED.decode(checked(path.read_bytes()) or b"")
