@@ -108,6 +108,18 @@ def test_tokens_and_keys_are_made_listed_and_revoked(node: RunningNode, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.mesh
+def test_a_running_node_is_saved_and_restored_elsewhere(node: RunningNode, tmp_path: Path) -> None:
+    def output_of(command: str) -> str:
+        environment = node.environment(tmp_path)
+        return subprocess.check_output(["sh", "-c", command], env=environment, cwd=tmp_path, text=True)
+
+    output_of("meshmoe key new ben")
+    keys = re.match(r"saved (\d+ keys?),", output_of("meshmoe backup saved"))[1]
+    assert f"restored {keys}," in output_of("meshmoe restore saved --state elsewhere")
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
 def test_a_plan_takes_the_routing_that_the_node_has_traced(node: RunningNode, tmp_path: Path) -> None:
     script = """
         curl -s --unix-socket "$XDG_RUNTIME_DIR/meshmoe/meshmoe.sock" http://localhost/v1/completions \\
