@@ -22,7 +22,7 @@ from meshmoe.client.failover import Nodes
 from meshmoe.core import local_socket
 from meshmoe.core.errors import NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
-from meshmoe.core.starting import crash_log, no_node_error
+from meshmoe.core.process.starting import crash_log, no_node_error
 
 _CONNECT_S_MAX = 5.0
 STATUS_S_MAX = 15.0

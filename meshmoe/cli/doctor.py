@@ -36,8 +36,8 @@ from meshmoe.cli.starting.upgrades import RESTART_ADVICE
 from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
+from meshmoe.core.process.starting import crash_log
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
-from meshmoe.core.starting import crash_log
 from meshmoe.core.system import InterfaceKind, UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size

@@ -62,16 +62,16 @@ from meshmoe.cli.starting.own_mesh import (
     take_over_from_last_node,
 )
 from meshmoe.cli.starting.records import required_http
-from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, at_home, cache_dir, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
+from meshmoe.core.process.blas import import_numpy_single_threaded
+from meshmoe.core.process.starting import remove_background_note, starting_note
+from meshmoe.core.process.threads import checked_thread_starts
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, limit_memory
-from meshmoe.core.starting import remove_background_note, starting_note
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
-from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
 from meshmoe.engine.speculative import parse_draft_mode

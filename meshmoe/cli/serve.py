@@ -40,7 +40,7 @@ from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.process.start_phases import describe_start, start_phase
-from meshmoe.core.starting import remove_background_note, remove_note
+from meshmoe.core.process.starting import remove_background_note, remove_note
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size

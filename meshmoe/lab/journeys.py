@@ -81,7 +81,7 @@ DECISION = Journey(
             "node/handshake.py",
             "network/network.py",
             "node/worker.py",
-            "node/rates.py",
+            "node/measure/rates.py",
             "sharing/drivers/context.py",
             "node/serving/requests.py",
             "sharing/drivers/routes.py",

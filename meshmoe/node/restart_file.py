@@ -20,7 +20,7 @@ from meshmoe.core.system import system
 from meshmoe.mesh.placement.demand import DemandCounts
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.node.rates import SavedSpeeds
+from meshmoe.node.measure.rates import SavedSpeeds
 
 _FILE = "restart.msgpack"
 

@@ -34,10 +34,10 @@ from meshmoe.network.transfers.peer_times import SpotChecks
 from meshmoe.node.coverage import Coverage
 from meshmoe.node.engine_plan import plan_engine
 from meshmoe.node.measure.cpu_contention import CpuContention
+from meshmoe.node.measure.rates import MeasuredRates
 from meshmoe.node.measure.speed_watch import DiskWatch
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
-from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
 from meshmoe.node.serving.booking import kv_ram

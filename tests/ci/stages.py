@@ -44,7 +44,7 @@ _SLOW_IN_CI = (
     "tests/docs",
     "tests/engine/pipeline",
     "tests/model/ollama/test_catalog.py",
-    "tests/node/local/test_catalog.py",
+    "tests/node/local/catalog",
     "tests/processes/test_gpu.py",
     "tests/processes/test_groups.py",
     "tests/processes/test_moving.py",

@@ -15,7 +15,7 @@ from meshmoe.cli import doctor
 from meshmoe.cli.doctor import closed_ports, loses_large_packets
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError
 from meshmoe.core.files import forget_settings
-from meshmoe.core.starting import starting_note
+from meshmoe.core.process.starting import starting_note
 from meshmoe.library.history import KnownModel, ModelHistory, write_history
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir

@@ -18,7 +18,7 @@ from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.chat import input as chat_input
 from meshmoe.cli.chat.input import Typed
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError
-from meshmoe.core.starting import starting_note
+from meshmoe.core.process.starting import starting_note
 from tests.api.chatting import ChattingService
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served

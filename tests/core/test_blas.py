@@ -9,7 +9,7 @@ import pytest
 PROGRAM = """
 import os, sys, psutil
 import meshmoe.cli.main, meshmoe.cli.join
-from meshmoe.core.blas import import_numpy_single_threaded
+from meshmoe.core.process.blas import import_numpy_single_threaded
 threads = psutil.Process().num_threads()
 import_numpy_single_threaded()
 numpy = sys.modules["numpy"]

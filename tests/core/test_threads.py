@@ -8,7 +8,7 @@ from tests.processes.memory_limit import WITH_FREE_HEAP
 
 PROGRAM = """
 import os, threading, time
-from meshmoe.core.threads import checked_thread_starts
+from meshmoe.core.process.threads import checked_thread_starts
 from tests.processes.memory_limit import allow_memory, deny_memory
 
 def say(word):

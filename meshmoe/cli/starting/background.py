@@ -40,7 +40,7 @@ from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.cli.starting.variables import login_variables, path_variables
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, prepare_directory
-from meshmoe.core.starting import last_error, remove_background_note, starting_activity
+from meshmoe.core.process.starting import last_error, remove_background_note, starting_activity
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
 from meshmoe.library.created import read_created

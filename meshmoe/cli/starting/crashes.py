@@ -20,7 +20,7 @@ import click
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.logs import LogCopy
 from meshmoe.core.errors import cause
-from meshmoe.core.starting import background_note, crash_log, describe_crash, remove_background_note
+from meshmoe.core.process.starting import background_note, crash_log, describe_crash, remove_background_note
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
 

@@ -17,7 +17,7 @@ from meshmoe.cli.starting.background import is_up, settings_of
 from meshmoe.cli.starting.crashes import LOG_FILE
 from meshmoe.cli.starting.terminal import node_runs
 from meshmoe.core.errors import MeshmoeError, NoNodeError, raise_if_error
-from meshmoe.core.starting import last_error, starting_activity
+from meshmoe.core.process.starting import last_error, starting_activity
 from meshmoe.status.schema import NodeStatus
 
 _POLL_S = 0.1

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from meshmoe.core import local_socket
 from meshmoe.core.files import check_length
-from meshmoe.core.starting import starting_activity
+from meshmoe.core.process.starting import starting_activity
 from meshmoe.core.system import system
 
 _CONNECT_S_MAX = 5.0

@@ -1,1 +1,1 @@
-"""What this process knows about itself: how it was installed, and how long its start took."""
+"""This process itself: how it was installed, how it starts, and its threads."""

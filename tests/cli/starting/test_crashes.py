@@ -11,7 +11,7 @@ import pytest
 from meshmoe.cli import setup
 from meshmoe.cli.starting.crashes import recording_crashes
 from meshmoe.core.errors import CapacityError
-from meshmoe.core.starting import no_node_error
+from meshmoe.core.process.starting import no_node_error
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
 

@@ -13,7 +13,7 @@ from meshmoe.api.http.server import serve_api
 from meshmoe.node.serving.requests import Serving
 from tests.library.hub.registry_support import open_registry
 from tests.model.ollama.server import open_ollama
-from tests.node.local.catalog_steps import NAMES, command, publish, random_step, use_registry
+from tests.node.local.catalog.steps import NAMES, command, publish, random_step, use_registry
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import open_test_mesh
 from tests.replicas.tools import TOOLS

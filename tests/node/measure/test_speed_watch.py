@@ -16,7 +16,7 @@ from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration, speed_watch
-from meshmoe.node.rates import MeasuredRates
+from meshmoe.node.measure.rates import MeasuredRates
 from tests.engine.support import pool_of
 
 

@@ -17,7 +17,7 @@ from meshmoe.library.pinning import pin_roots
 from meshmoe.library.places import find_model
 from meshmoe.node.local.catalog import Catalog
 from tests.library.hub.registry_support import LLAMA, TEMPLATE, open_registry
-from tests.node.local.catalog_steps import (
+from tests.node.local.catalog.steps import (
     NAMES,
     PUBLISHED,
     Model,
