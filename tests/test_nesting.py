@@ -228,8 +228,9 @@ def test_input_that_is_only_reported_as_damaged(tmp_path):
     decode_token(token(DEPTH_MAX))
     with pytest.raises(ConfigError, match="is not a join token"):
         decode_token(token(DEPTH_MAX + 1))
-    assert unpack("usage", b"\x92\x90" + b"\x91" * (DEPTH_MAX - 1) + b"\0") is not None
-    assert unpack("usage", b"\x92\x90" + b"\x91" * DEPTH_MAX + b"\0") is None
+    usage = b"\x94\xa1a\0\x90"  # a book, a time and no callers, before a further field
+    assert unpack("usage", usage + b"\x91" * (DEPTH_MAX - 1) + b"\0") is not None
+    assert unpack("usage", usage + b"\x91" * DEPTH_MAX + b"\0") is None
     with pytest.raises(WireError, match="at most length 9"):
         read_run(b"\x9a" + bytes(3) + b"\x90\0\0\xc0\xc4\0\xc2" + b"\x91" * FAR, 2, SimpleNamespace())
     (tmp_path / "model.safetensors").write_bytes(struct.pack("<Q", FAR) + b"[" * FAR)

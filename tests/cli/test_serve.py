@@ -36,7 +36,9 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
         def __init__(self, settings, **_):
             self.settings, self.generation, self.ready = settings, 1, trio.Event()
             self.model_changes = 0
-            self.status = lambda: SimpleNamespace(model=None, transfers=[], coverage=None, phase="loading")
+            self.worker = None
+            self.switcher = SimpleNamespace(until_preparing=trio.sleep_forever)
+            self.status = lambda: SimpleNamespace(model=None, transfers=[], coverage=None, phase="starting", peers=[])
 
         async def run(self):
             seen.append((gc.isenabled(), gc.get_freeze_count(), len(gc.get_objects())))

@@ -202,4 +202,4 @@ def test_setup_puts_everything_where_programs_look(tmp_path: Path, monkeypatch: 
     assert (tmp_path / "zsh/site-functions/_meshmoe").read_text().startswith("#compdef meshmoe")
     page = (tmp_path / "man/man1/meshmoe.1").read_text()
     assert ".SH MESHMOE JOIN" in page
-    assert "\\-\\-manifest FILE" in page, "of meshmoe pull"
+    assert "\\-\\-erase" in page, "of meshmoe disk"
