@@ -102,8 +102,7 @@ def steps(status: NodeStatus) -> list[Step]:
             f"{format_size(transfer.done_bytes)} of {format_size(transfer.total_bytes)}",
         )
         for transfer in status.transfers
-        if transfer.done_bytes < transfer.total_bytes >= _SHOWN_BYTES_MIN
-        and not transfer.what.startswith("expert ")  # counted below
+        if transfer.done_bytes < transfer.total_bytes >= _SHOWN_BYTES_MIN and not transfer.experts  # counted below
     ]
     coverage = status.coverage
     if coverage is not None and coverage.covered < coverage.total:

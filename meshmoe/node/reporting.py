@@ -85,7 +85,13 @@ def with_network(
 ) -> NodeStatus:
     """Add the fields that are available as soon as the node is listening. See `ModelRegistry.only_models`."""
     incoming = [
-        TransferStatus(what=str(one), source=one.peer, done_bytes=one.done_bytes, total_bytes=one.total_bytes)
+        TransferStatus(
+            what=str(one),
+            source=one.peer,
+            done_bytes=one.done_bytes,
+            total_bytes=one.total_bytes,
+            experts=len(one.experts) or int(one.unit.kind == "expert"),
+        )
         for one in network.unit_client.transfers.values()
     ]
     return replace(

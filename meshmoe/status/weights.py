@@ -190,13 +190,15 @@ class TransferStatus(msgspec.Struct, kw_only=True):
     """Weights that this node is receiving.
 
     Attributes:
-        what: The unit, such as ``trunk``, ``expert 3/17`` or ``tokenizer.json``.
+        what: The unit, such as ``trunk``, ``expert 3/17``, ``experts 3/0-63`` or ``tokenizer.json``.
         source: ``disk``, or the peer's name.
         done_bytes: Bytes received and written so far.
         total_bytes: Total size.
+        experts: The number of experts that it is; 0 for any other unit.
     """
 
     what: str
     source: str
     done_bytes: int
     total_bytes: int
+    experts: int = 0

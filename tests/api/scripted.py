@@ -205,7 +205,9 @@ class ScriptedService:
                     first_token_ms_p50=12.5, first_token_ms_p99=250.0, token_ms_p50=3.25, token_ms_p99=9.5
                 ),
             ),
-            transfers=[TransferStatus(what="expert 1/3", source="b", done_bytes=1 << 20, total_bytes=2 << 20)],
+            transfers=[
+                TransferStatus(what="experts 1/2-3", source="b", done_bytes=1 << 20, total_bytes=2 << 20, experts=2)
+            ],
             custody=CustodyStatus(experts=5, intakes=1, migrations=2, lost=["1/3"], lost_total=1, given=3, taken=4),
             experts_wanted=4,
             join_command="meshmoe join --peer 10.0.0.1:7337",

@@ -339,16 +339,16 @@ def _speed(status: NodeStatus) -> str:
 
 def _movement(status: NodeStatus) -> str:
     """Describe the weights that are moving to or from this node; empty if there are none."""
-    prefix = "expert "
     parts = []
-    incoming = {one.what.removeprefix(prefix): one.source for one in status.transfers if one.what.startswith(prefix)}
-    incoming |= {each.expert: each.peer for each in status.migrations if each.direction == "taking"}
-    if incoming:
-        sources = sorted(set(filter(None, incoming.values())))  # a transfer has none until its first piece is due
-        parts.append(f"copying {plural(len(incoming), status.part)} from {in_words(sources or ['a peer'])}")
+    arriving = [each for each in status.transfers if each.experts]
+    taking = [each.peer for each in status.migrations if each.direction == "taking"]
+    if incoming := max(len(taking), sum(each.experts for each in arriving)):
+        # A transfer has no source until its first piece is due.
+        sources = sorted(set(filter(None, [*taking, *(each.source for each in arriving)])))
+        parts.append(f"copying {plural(incoming, status.part)} from {in_words(sources or ['a peer'])}")
     if outgoing := [each.peer for each in status.migrations if each.direction == "giving"]:
         parts.append(f"handing {plural(len(outgoing), status.part)} over to {in_words(sorted(set(outgoing)))}")
-    if others := [each for each in status.transfers if not each.what.startswith(prefix)]:
+    if others := [each for each in status.transfers if not each.experts]:
         done = sum(each.done_bytes for each in others)
         total = sum(each.total_bytes for each in others)
         parts.append(
