@@ -144,11 +144,16 @@ def test_tiny_models(tmp_path: Path) -> None:
 
             await scenario.use("desk", REPO)
             assert hub.sent_bytes == sent_bytes, "a node without the download finds it in the mesh"
-            refused = await scenario.command("attic", "rm", REPO)
+            state = mesh.directory / "attic" / "state"
+            remove = partial(scenario.command, "attic", "rm", REPO, "--state", str(state))
+            refused = await remove()
             assert (refused.returncode, "is in use" in refused.stderr) == (2, True)
             await scenario.use("attic", str(first))
-            assert (await scenario.command("attic", "rm", REPO)).returncode == 0
-            assert not list((mesh.directory / "attic" / "data").rglob("*.safetensors"))
+            assert (await scenario.command("attic", "model", "unshare", REPO)).returncode == 0
+            assert list(state.glob("models/*/experts/*"))
+            removed = await remove()
+            assert removed.returncode == 0, removed.stderr
+            assert not list(state.glob("models/*/experts/*"))
 
             attic = mesh.nodes["attic"]
             await attic.stop()

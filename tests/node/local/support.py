@@ -44,6 +44,9 @@ async def client_of(node, mesh) -> httpx2.AsyncClient:
                 await trio.sleep(0.05)
             nursery.cancel_scope.cancel()
 
+    with trio.fail_after(30):
+        while node.settings.socket_path.exists():  # The API of the node's earlier run has yet to notice its stop.
+            await trio.sleep(0.01)
     await mesh.nursery.start(serve)
     return client
 

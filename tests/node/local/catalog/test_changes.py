@@ -222,7 +222,18 @@ class World:
         self.names[machine][name] = self.shared[name] = Model(0)
         await command("model", "use", str(find_model(name)))
 
+    def know_each_others_models(self):
+        views = [node.network.gossip.view.nodes for node in self.nodes.values()]
+        first, second = ({name: one.models for name, one in view.items()} for view in views)
+        return first == second
+
     async def check(self):
+        for machine in self.nodes:
+            self.act_on(machine)
+            await self._tags(machine)  # A listing makes a node tell its peers at once.
+        with trio.fail_after(60):
+            while not self.know_each_others_models():
+                await trio.sleep(0.05)
         for machine, client in self.clients.items():
             self.act_on(machine)
             meanings = self.meanings(machine)
