@@ -201,7 +201,7 @@ def test_gossip_about_experts_that_the_model_does_not_have(tmp_path, model, add)
             for layer, index in ((999, 5), (0, 60_000), (3, 0), (0, 31)):
                 bad.network.gossip.publish(
                     Holdings.of(layer, [index]),
-                    Claims.of(layer, [pack_bitmap([index])] * 3),
+                    Claims.of(layer, [pack_bitmap([index])]),
                     Demand.of(layer, [1000.0] * min(index + 1, 8000)),
                 )
             bad.network.gossip.publish(Links([Link("nobody", 1, 1 << 40), Link("victim", 0, 0)]))

@@ -1,5 +1,7 @@
 """From an empty home directory to an answer with one command, on a terminal."""
 
+import hashlib
+import hmac
 import json
 import os
 import re
@@ -115,7 +117,7 @@ def test_two_commands_at_once_download_a_recommended_model_and_chat_with_one_nod
             assert list(pool.map(agree_and_chat, chats)) == [0, 0]
     (starter,) = [chat.shown for chat in chats if b"in the background" in chat.shown]
     assert b"stop it: meshmoe leave" in starter
-    assert b"add a machine: meshmoe token new" in starter
+    assert b"meshmoe join --name node2" in starter
     assert len(nodes_of(home)) == 1
     assert output_of("list").splitlines()[1].split()[0] == SMALLEST.name
     leave(home)
@@ -175,7 +177,7 @@ def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothin
     assert (home / ".config/systemd/user/default.target.wants/meshmoe.service").is_file()
     assert httpx2.get(re.search(rb"base URL (http://\S+);", first.shown)[1].decode() + "/models").status_code == 200
     url, _, secret = output_of("open", "--print").strip().partition("/#secret=")
-    key = {"authorization": "Bearer " + httpx2.post(f"{url}/mesh/session", json={"secret": secret}).json()["key"]}
+    key = httpx2.post(f"{url}/mesh/session", json={"secret": secret}).json()["key"]
 
     log = (state / "node.log").read_text()
     (node,) = nodes_of(home)
@@ -186,7 +188,9 @@ def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothin
     assert second.end() == 0, second.shown
     assert b"has crashed or was killed" in second.shown
     assert (state / "crash.log").read_text().startswith(log)
-    assert httpx2.get(f"{url}/v1/models", headers=key).status_code == 200  # a bookmark
+    challenge = httpx2.get(f"{url}/mesh/session").json()["challenge"]
+    signature = hmac.digest(hashlib.sha256(key.encode()).digest(), challenge.encode(), "sha256").hex()
+    assert httpx2.get(f"{url}/v1/models", headers={"authorization": f"Bearer {signature}"}).is_success  # a bookmark
     leave(home)
     assert "no node answers" in output_of("status")
 

@@ -260,7 +260,7 @@ def test_run_offers_the_download_and_then_chats(hub, tmp_path, request):
     chat = Terminal("run", SMALLEST.name, "--max-tokens", "2", *socket)
     chat.until(b"Download it (1.9 GB)? [Y/n]: ")
     chat.type(b"\n")
-    chat.until(f"Chatting with {SMALLEST.hub_name}".encode())
+    chat.until(f"Chatting with {SMALLEST.name}".encode())
     chat.until(b"> ")
     chat.type(b"hello\n")
     chat.until(b"tokens/s")

@@ -197,7 +197,8 @@ def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model
             await all_serve(nodes, model)
 
     trio.run(main)
-    assert hub.sent_bytes < 1.1 * model.stat().st_size
+    # Batches that are under way at the failure are lost. Losing all six would make it 1.5 times the model.
+    assert hub.sent_bytes < 1.35 * model.stat().st_size
 
 
 def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypatch) -> None:
