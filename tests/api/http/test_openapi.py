@@ -95,7 +95,12 @@ def _pass_on(listener: socket.socket, path: Path) -> None:
         except OSError:
             return
         upstream = socket.socket(socket.AF_UNIX)
-        upstream.connect(str(path))
+        try:
+            upstream.connect(str(path))
+        except OSError:  # Closing the listener does not end a waiting `accept`, so this may be a later test's client.
+            upstream.close()
+            client.close()
+            return
         for pair in ((client, upstream), (upstream, client)):
             threading.Thread(target=copy, args=pair, daemon=True).start()
 
