@@ -184,6 +184,6 @@ async def test_lanes_move_without_a_loss_and_can_still_fall_back():
             await a.send(B, Lane.BULK, [bytes([20])])
             assert sorted([contents(await b.receive(Lane.BULK))[0][0] for _ in range(21)]) == list(range(21))
             assert not lost
-        await until(lambda: len(lost) == len(Lane))
+        await until(lambda: set(lost) == {(B, lane) for lane in Lane})
         async with open_zmq_transport(B, 2, "127.0.0.2", b.endpoints):
             await until(lambda: a.hosts_in_use(B) == {"127.0.0.2"})

@@ -229,8 +229,9 @@ def test_listeners_hear_of_connections_that_break_and_not_of_those_that_are_clos
                         a.post(peer, lane, [b"hello"])
                         await other.receive(lane)
                 a.disconnect(C)
-            await until(lambda: len(lost) == len(Lane))
-            assert sorted(lost) == [(B, lane) for lane in Lane]
-            assert a.stats(B).lost_connections == len(Lane)
+            # A peer closes its ports one by one, so a lane may connect again and be lost a second time.
+            await until(lambda: len(set(lost)) >= len(Lane))
+            assert set(lost) == {(B, lane) for lane in Lane}
+            assert a.stats(B).lost_connections == len(lost)
 
     run()
