@@ -23,6 +23,8 @@ from meshmoe.mesh.gossip.messages import (
 )
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.network.network import Network
+from meshmoe.node.serving.account import MemoryAccount, Usage
+from meshmoe.node.serving.leases import KV_CACHE
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.deleted_chats import DeletedChats
@@ -123,9 +125,15 @@ def announce(
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
         images=None if worker.images is None else worker.images.offer(),
         longest_route=None if worker.routes is None else worker.routes.longest_route(),
-        model_bytes=_blurred(worker.fixed_bytes, bits=6) + _blurred(worker.kv_ram_bytes),
+        model_bytes=_blurred_size(worker.serving.account),
     )
     network.gossip.publish(load, *_link_news(network))
+
+
+def _blurred_size(account: MemoryAccount) -> int:
+    leases = account.leases()
+    kv_bytes = leases.pop(KV_CACHE, Usage()).used_bytes
+    return _blurred(Usage.sum_of(leases.values()).size_bytes, bits=6) + _blurred(kv_bytes)
 
 
 def _blurred(size: int, bits: int = 1) -> int:

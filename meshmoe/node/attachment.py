@@ -150,7 +150,6 @@ class Attachment:
             stack.callback(nursery.cancel_scope.cancel)
             worker = await self._open_worker(reserve, nursery, stack)
             stack.push_async_callback(worker.serving.vision.close)
-            worker.serving.booking.attach(reserve, worker.may_overbook)
             self.worker = worker
             async with trio.open_nursery() as working:
                 working.start_soon(self._serve, worker)
@@ -198,7 +197,16 @@ class Attachment:
             # With --local-memory, their part is set aside anyway.
             loading_bytes = reserve.loading_bytes if settings.local_memory_bytes is None else 0
             opening = open_worker(
-                settings, self._network, source, model, node.custody_file, node_run, nursery, node.speeds, loading_bytes
+                settings,
+                self._network,
+                source,
+                model,
+                node.custody_file,
+                node_run,
+                nursery,
+                reserve.account,
+                node.speeds,
+                loading_bytes,
             )
             return await stack.enter_async_context(opening)
 
@@ -230,7 +238,6 @@ class Attachment:
         if node.shared.is_asleep:
             logger.info("%s falls asleep", self.key.name)
             self.dormant = DormantModel(self._network, worker.custody.availability, worker.custody.on_disk)
-        node.shared.table.feed(node.shared.table.measure())  # Other models count on this memory until it is free.
         node.worker = None
         self.worker = None
 

@@ -15,6 +15,8 @@ import trio
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.files import PACKED
+from meshmoe.core.resources import is_memory_limited, memory
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend
@@ -27,9 +29,10 @@ from meshmoe.mesh.memory.division import expert_memory_bytes, kv_bytes_reserved
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
-from meshmoe.model.store.forms import Conditions
+from meshmoe.model.store.forms import Conditions, Form, form_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.peers import GossipDriver, Peers
+from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.drivers.memory import MemoryDriver
@@ -37,7 +40,7 @@ from meshmoe.sharing.remote.client import Client
 from meshmoe.sharing.weights.closing import unmap_weights
 from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
-from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
+from meshmoe.sharing.weights.reloader import Reloader, announce_packed_copy, conditions_of
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import GpuRooms, first_offer, started_offer, with_kv_limit
 from meshmoe.state.paths import DELETED_CHATS, KV_FILES, weight_dirs
@@ -164,6 +167,38 @@ class EnginePlan:
         sizing = MemoryDriver(self.offer, self.needs, engine, peers, planned_bytes, can_page=self.maps)
         await sizing.update()
         return sizing
+
+    def track_weights(
+        self, account: MemoryAccount, engine: Engine, sizing: MemoryDriver, loader: Reloader, *, has_budget: bool
+    ) -> None:
+        """Give an account the leases of the weights in RAM. ``has_budget`` is whether ``--local-memory`` limits it."""
+
+        def may_overbook(size_bytes: int) -> bool:
+            if has_budget:
+                return False
+            is_paged = self.maps and self.pool.used_bytes > sizing.expert_bytes  # Paged experts give way.
+            return is_paged or (not is_memory_limited() and size_bytes < memory().available_bytes)
+
+        account.may_overbook = may_overbook
+        account.track("trunk", lambda: self._trunk_usage(engine))
+        account.track("experts", lambda: self._expert_usage(sizing.expert_ram_bytes, loader.conditions))
+
+    def _trunk_usage(self, engine: Engine) -> Usage:
+        model = self.model
+        backend = engine.backend
+        if not isinstance(backend, NativeBackend) or model.native is None or not model.maps_trunk:
+            return Usage(self.needs.trunk_bytes)
+        mapped_bytes = backend.residents.mapped_trunk_bytes + (model.native.head_bytes if backend.gpu is None else 0)
+        return Usage(model.trunk_ram_bytes + mapped_bytes, mapped_bytes=mapped_bytes)
+
+    def _expert_usage(self, ram_bytes: int, conditions: Conditions) -> Usage:
+        """Measure the experts, which may have ``ram_bytes``. Paged ones also fill whatever else is free."""
+        used_bytes = self.pool.used_bytes
+        is_mapped = self.maps and form_of(0, conditions) is Form.MAPPED
+        if is_mapped and used_bytes > ram_bytes:
+            used_bytes = min(used_bytes, max(ram_bytes, system.mapped_bytes()))
+        promised_bytes = min(self.pool.free_bytes, ram_bytes - used_bytes) if is_mapped else self.pool.free_bytes
+        return Usage(used_bytes, max(0, promised_bytes), mapped_bytes=used_bytes if is_mapped else 0)
 
     def damage_guard(self, engine: Engine, gossip: GossipDriver | None = None) -> DamageGuard:
         """Attach a guard against damaged weights to the engine. Only the shared model has ``gossip``."""

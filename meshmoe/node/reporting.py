@@ -132,7 +132,7 @@ def _peers(
         address=network.endpoints.address(),
         capacity_bytes=worker.custody.budget.memory_bytes if worker is not None else 0,
         held_bytes=worker.pool.used_bytes if worker is not None else 0,
-        model_bytes=worker.fixed_bytes + worker.kv_ram_bytes if worker is not None else 0,
+        model_bytes=worker.serving.account.usage().size_bytes if worker is not None else 0,
         experts_held=len(worker.pool.resident) if worker is not None else 0,
     )
     me = replace(_with_gossip(me, own), software=status.software)

@@ -10,12 +10,10 @@ import trio
 
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.errors import ExpertUnavailableError, MeshmoeError, NotReadyError
-from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.network.network import Network
-from meshmoe.node.serving.booking import kv_ram
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.worker import Worker
@@ -149,21 +147,6 @@ class ServedModel:
     def sampling(self) -> Mapping[str, float]:
         """The sampling parameters that the model's files recommend."""
         return self._loaded().engine.model.sampling
-
-    @property
-    def unused_bytes(self) -> int:
-        """The memory that is booked but may not be taken yet: for the KV cache, requests and mapped embeddings."""
-        if self.worker is None:
-            return 0
-        engine = self.worker.engine
-        native = engine.model.native
-        table_bytes = native.table_bytes if native is not None and native.mapped_files else 0
-        return kv_ram(engine.backend).free_bytes + self.worker.serving.booking.held_bytes + table_bytes
-
-    @property
-    def vram_bytes(self) -> int:
-        """The memory that it takes on GPUs."""
-        return 0 if self.worker is None else vram_bytes(self.worker.engine)
 
     def require_ready(self) -> None:
         """Return if a request would be served now, without any wait for the model.
@@ -309,11 +292,3 @@ def fingerprint_of(settings: NodeSettings) -> str:
 def usable_context(engine: Engine) -> int:
     """Return the longest sequence that fits both the model's context and the engine's KV cache."""
     return min(engine.model.context_length, engine.backend.tokens_max)
-
-
-def vram_bytes(engine: Engine) -> int:
-    """Return the memory that an engine's weights and KV cache take on GPUs."""
-    backend = engine.backend
-    if backend.gpu is None or not isinstance(backend, NativeBackend):
-        return 0
-    return backend.residents.weights_vram_bytes + backend.kv_cache_bytes

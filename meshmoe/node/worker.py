@@ -16,16 +16,13 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import is_memory_limited, memory
-from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import placement_sizes
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.memory.needs import MemoryOffer
-from meshmoe.model.store.forms import Form, form_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
@@ -40,7 +37,7 @@ from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
-from meshmoe.node.serving.booking import kv_ram
+from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import fetch_encoder
@@ -62,7 +59,7 @@ from meshmoe.sharing.remote.releases import SequenceReleases
 from meshmoe.sharing.remote.server import Server
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.source import ModelSource
-from meshmoe.state.offers import engine_ram_bytes, next_offer
+from meshmoe.state.offers import next_offer
 from meshmoe.state.settings import NodeSettings
 
 _DECODING_S = 0.5
@@ -102,7 +99,6 @@ class Worker:
         cpu: How much of the CPU other programs take.
         disk: Measures the disk that it pages experts from; None if it cannot page.
         settings: The node's options.
-        trunk_bytes: The memory that the trunk takes.
         speeds: The source of all measured speeds.
         memory: Sizes the KV cache.
         gpu_room: The memory that its working GPUs had before it used any.
@@ -134,7 +130,6 @@ class Worker:
     cpu: CpuContention = field(default_factory=CpuContention)
     rechecks: FileChecks | None = None
     settings: NodeSettings | None = None
-    trunk_bytes: int = 0
     disk: DiskWatch | None = None
     speeds: SpeedSource = field(default_factory=SpeedSource)
     memory: MemoryDriver | None = None
@@ -156,7 +151,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep, self.serving.booking, self.expert_scores, self.images, self.hub):
+            for part in (*parts, *upkeep, self.expert_scores, self.images, self.hub):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._warm_up)
@@ -232,47 +227,9 @@ class Worker:
 
     def memory_offer(self, settings: NodeSettings) -> MemoryOffer:
         """Return the memory that this node would have for another model, once it has dropped this one."""
-        free_bytes = memory().available_bytes // nodes_here(self.placement.peers) + self.weights_ram_bytes
+        free_bytes = free_share_bytes(self.placement.peers) + self.serving.account.usage().taken_bytes
         room = None if self.engine.backend.gpu is None else self.gpu_room
         return next_offer(settings, self.model, free_bytes, room)
-
-    @property
-    def weights_ram_bytes(self) -> int:
-        """The RAM that the model takes now, without its KV cache."""
-        # Linux does not count mapped files as available, and other systems do.
-        is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
-        expert_bytes = self.pool.used_bytes if is_in_ram else min(self.pool.used_bytes, system.mapped_bytes())
-        held_bytes = expert_bytes + engine_ram_bytes(self.model, self.engine.backend, self.trunk_bytes)
-        return held_bytes + self.serving.booking.size_bytes + _SHARING_BYTES
-
-    @property
-    def kv_ram_bytes(self) -> int:
-        """The RAM that the KV caches of the model and its drafters take now."""
-        caches = kv_ram(self.engine.backend)
-        return max(0, caches.budget_bytes - caches.free_bytes)
-
-    @property
-    def fixed_bytes(self) -> int:
-        """The RAM and VRAM that the model takes now, without `kv_ram_bytes`."""
-        backend = self.engine.backend
-        if backend.gpu is None or not isinstance(backend, NativeBackend):
-            return self.weights_ram_bytes
-        on_gpu_bytes = backend.residents.weights_vram_bytes + backend.kv_cache_bytes
-        return self.weights_ram_bytes + min(on_gpu_bytes, backend.gpu.memory_bytes - backend.gpu.unified_bytes)
-
-    def may_overbook(self) -> bool:
-        """Return whether requests may take memory that the table cannot grant, from what the offer has left free.
-
-        Under ``--memory`` they may only if experts are paged, which fill all memory but give way.
-        """
-        is_paged = self.memory is not None and self.pool.used_bytes > self.memory.expert_bytes
-        return not is_memory_limited() or (self.maps_experts and is_paged)
-
-    @property
-    def booked_bytes(self) -> int:
-        """The RAM that it has taken, or has been promised."""
-        promised_bytes = self.pool.free_bytes + self.serving.booking.held_bytes
-        return self.weights_ram_bytes + promised_bytes + kv_ram(self.engine.backend).budget_bytes
 
     @property
     def compact_percent(self) -> int:
@@ -316,6 +273,7 @@ async def open_worker(
     file: CustodyFile,
     node_run: NodeRun,
     nursery: trio.Nursery,
+    account: MemoryAccount,
     speeds: SpeedSource | None = None,
     loading_bytes: int = 0,
 ) -> AsyncIterator[Worker]:
@@ -363,6 +321,8 @@ async def open_worker(
         if maps:
             client.on_lacking = custody.need
         sizing = await plan.size_kv_cache(engine, network.peers, lambda: custody.budget.size_of(custody.wanted))
+        plan.track_weights(account, engine, sizing, custody.reloader, has_budget=False)
+        account.track("sharing", lambda: Usage(_SHARING_BYTES))
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
         network.peers.row_bytes = known.row_bytes
         is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN or known.total_bytes >= _RESUMED_BYTES_MIN
@@ -391,7 +351,7 @@ async def open_worker(
             model=model,
             pool=pool,
             engine=engine,
-            serving=Serving(engine, vision),
+            serving=Serving(engine, vision, account),
             coverage=Coverage(network.peers, model.experts, availability=custody.availability),
             client=client,
             server=server,
@@ -416,7 +376,6 @@ async def open_worker(
             disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
             cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
             settings=settings,
-            trunk_bytes=needs.trunk_bytes,
             speeds=speeds,
             memory=sizing,
             gpu_room=plan.rooms.working(engine.backend),
@@ -432,7 +391,9 @@ async def open_worker(
         yield worker
 
 
-def nodes_here(peers: Peers) -> int:
-    """Count the nodes that share this machine's memory."""
+def free_share_bytes(peers: Peers) -> int:
+    """Return this node's share of the free RAM. Nodes on one machine divide it evenly, unless ``--memory`` does."""
+    if is_memory_limited():
+        return memory().available_bytes
     hosts = {name: view.info.endpoints.host for name, view in peers.view.nodes.items() if view.info is not None}
-    return max(1, list(hosts.values()).count(hosts.get(peers.node, "")))
+    return memory().available_bytes // max(1, list(hosts.values()).count(hosts.get(peers.node, "")))

@@ -13,7 +13,6 @@ import msgspec
 
 from meshmoe.core.config import Capacity
 from meshmoe.core.resources import memory
-from meshmoe.core.system import system
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
@@ -131,20 +130,6 @@ def next_offer(settings: NodeSettings, model: LoadedModel, free_bytes: int, room
     if model.draft_model is not None:  # It is loaded again.
         free_bytes = max(0, free_bytes - model.draft_model.weight_bytes)
     return _future_offer(settings, free_bytes, model, room, model.gpus)
-
-
-def engine_ram_bytes(model: LoadedModel, backend: Backend, trunk_bytes: int) -> int:
-    """Return the RAM that the trunk takes now, and what a GPU with unified memory has taken."""
-    if not isinstance(backend, NativeBackend):
-        return trunk_bytes
-    gpu = backend.gpu
-    if model.native is not None and model.maps_trunk:
-        used_bytes = backend.residents.mapped_trunk_bytes + (model.native.head_bytes if gpu is None else 0)
-        trunk_bytes = model.trunk_ram_bytes + min(used_bytes, system.mapped_bytes())  # Only Linux counts them as used.
-    if gpu is None:
-        return trunk_bytes
-    on_gpu_bytes = backend.residents.weights_vram_bytes + backend.kv_cache_bytes
-    return trunk_bytes + max(0, on_gpu_bytes - (gpu.memory_bytes - gpu.unified_bytes))
 
 
 class GpuRooms:

@@ -93,9 +93,6 @@ class Embedder:
         takes_instruction: Whether it has a template with a place for an instruction.
     """
 
-    unused_bytes = 0
-    """The part of `memory_bytes` that it has yet to take. Only a model with a KV cache has any."""
-
     def __init__(self, model: EmbeddingModel, threads: int, gpus: GpuSource | None = None) -> None:
         """Load an opened model. Blocks, and raises as `load`."""
         self.kind = model.kind

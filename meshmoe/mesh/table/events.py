@@ -103,14 +103,14 @@ class Measured:
     Attributes:
         free_bytes: The RAM that is free, less what the open local models may still take.
         promised_bytes: The part of it that the shared model may still take.
-        shared_bytes: The RAM that the shared model has taken or has been promised; None if it is not loaded.
+        booked_bytes: The RAM that the open models have taken or have been promised.
         vram_bytes: The memory that the open models take on GPUs.
         is_limited: Whether ``--memory`` limits what is free.
     """
 
     free_bytes: int
     promised_bytes: int = 0
-    shared_bytes: int | None = None
+    booked_bytes: Mapping[ModelKey, int] = field(default_factory=dict)
     vram_bytes: Mapping[ModelKey, int] = field(default_factory=dict)
     is_limited: bool = False
 

@@ -373,8 +373,8 @@ class ModelTable:
         for entry in self.entries.values():
             if entry.key in measured.vram_bytes:
                 entry.vram_bytes = measured.vram_bytes[entry.key]
-            if entry.is_shared and entry.state in ("open", "closing") and measured.shared_bytes is not None:
-                entry.memory_bytes = measured.shared_bytes
+            if entry.state in ("open", "closing") and entry.key in measured.booked_bytes:
+                entry.memory_bytes = measured.booked_bytes[entry.key]
         yield from self.bookings.decide(self.entries.values(), measured, may_sleep=self.may_sleep)
 
     # -- the shared models ---------------------------------------------------------------------------------------------

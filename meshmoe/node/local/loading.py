@@ -18,7 +18,6 @@ from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.files import is_gguf
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.resources import is_memory_limited
 from meshmoe.encoders.embedding import Embedder, memory_needed
 from meshmoe.encoders.embedding_files.files import open_embedding_model
 from meshmoe.encoders.vision.encoder import unsupported_reason
@@ -36,7 +35,7 @@ from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
-from meshmoe.model.store.forms import Conditions, may_write_files
+from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
@@ -46,12 +45,12 @@ from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
-from meshmoe.node.serving.booking import Booking, grammar_bytes, kv_ram, overhead_bytes
+from meshmoe.node.serving.account import Usage
+from meshmoe.node.serving.leases import grammar_bytes, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
-from meshmoe.sharing.drivers.memory import release_pinned_memory, release_workspaces
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_pinned_memory, release_workspaces
 from meshmoe.sharing.weights.closing import close_loaded, close_weights
-from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.reloader import Reloader
 from meshmoe.sharing.weights.source import drafter_bytes_for, load_for_node, open_checkpoint
@@ -181,6 +180,7 @@ async def _open_embedder(weights: Weights, settings: NodeSettings, reserve: Rese
     embedder = await trio.to_thread.run_sync(Embedder.load, weights.path, threads, encoder_gpus(settings.device))
     try:
         await trio.to_thread.run_sync(mark_in_use, weights.path, embedder)
+        reserve.account.track("weights", lambda: Usage(embedder.memory_bytes, vram_bytes=embedder.vram_bytes))
         yield embedder
     finally:
         with trio.CancelScope(shield=True):
@@ -195,17 +195,21 @@ async def _open_generator(
     async with AsyncExitStack() as stack:
         plan, (engine, conditions, scores, ahead) = await _open_engine(weights, settings, reserve, stack)
         nursery = await stack.enter_async_context(trio.open_nursery())
-        serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched))
+        serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched), reserve.account)
         serving.meters = meters
-        await _settle_memory(plan, engine, serving.booking, reserve, has_budget=settings.local_memory_bytes is not None)
-        await _load_experts(plan, engine, conditions, ahead)
+        has_budget = settings.local_memory_bytes is not None
+        sizing = await _size_kv_cache(plan, engine, has_budget=has_budget)
+        loader = Reloader(plan.model, plan.files, plan.pool, conditions, engine.is_computing)
+        loader.ahead = ahead
+        await _load_experts(plan, loader)
+        plan.track_weights(reserve.account, engine, sizing, loader, has_budget=has_budget)
         await warm_up(engine)
         model = ServedModel(weights.name, engine, serving)
         model.fingerprint = fingerprint_of(plan.settings)
         checks = FileChecks(
             plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
         )
-        for task in (serving.vision.run, serving.booking.run, scores.run, checks.run):
+        for task in (serving.vision.run, scores.run, checks.run):
             nursery.start_soon(task)
         for watch in (_raise_on_failure, release_pinned_memory, release_workspaces):
             nursery.start_soon(watch, engine)
@@ -258,34 +262,21 @@ async def _open_engine(
     return plan, opened
 
 
-async def _settle_memory(
-    plan: EnginePlan, engine: Engine, booking: Booking, reserve: Reserve, *, has_budget: bool
-) -> None:
-    """Size the KV cache, and book the RAM that the model then takes at most.
-
-    Raises:
-        CapacityError: It cannot have its ``--context``.
-    """
-    needs = plan.needs
+async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, has_budget: bool) -> MemoryDriver:
+    """Give the KV cache what the weights leave. Raises `CapacityError` if the model cannot have its ``--context``."""
     can_page = plan.maps and not has_budget and not plan.source.is_provisional
     # Without paged experts to give way, an empty KV cache would otherwise make the first schema or tool call fail.
     kept_bytes = 0 if can_page else grammar_bytes(plan.model.vocabulary_size)
-    plan.offer = with_resident_weights(plan.offer, needs, can_page=can_page, kept_bytes=kept_bytes)
+    plan.offer = with_resident_weights(plan.offer, plan.needs, can_page=can_page, kept_bytes=kept_bytes)
     sizing = await plan.size_kv_cache(engine)
     if (problem := sizing.context_problem()) is not None:
         raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")
-    expert_bytes = sizing.expert_bytes if can_page else needs.expert_bytes
-    kv_bytes = kv_ram(engine.backend).budget_bytes
-    reserve.settle(booking.size_bytes + needs.trunk_bytes + expert_bytes + kv_bytes)
-    may_overbook = can_page and (expert_bytes < needs.expert_bytes or not is_memory_limited())
-    booking.attach(reserve, lambda: may_overbook)
+    return sizing
 
 
-async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions, ahead: ExpertsAhead | None) -> None:
+async def _load_experts(plan: EnginePlan, loader: Reloader) -> None:
     """Load all experts, each in the form that it would have in the shared model."""
     model = plan.model
-    loader = Reloader(model, plan.files, plan.pool, conditions, engine.is_computing)
-    loader.ahead = ahead
     loader.plan(ExpertSet.of(model.experts))
     plan.pool.capacity_bytes = plan.needs.expert_bytes  # those beyond the memory are paged
     await trio.to_thread.run_sync(loader.announce_copy)

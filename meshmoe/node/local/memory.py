@@ -8,16 +8,15 @@ from functools import partial
 import msgspec
 import trio
 
-from meshmoe.core.resources import memory
 from meshmoe.library.needs import needs_of
 from meshmoe.mesh.memory.division import usable_offer
 from meshmoe.mesh.memory.lone import wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.local.loading import make_room, unshared_settings
 from meshmoe.node.served_model import MeshModel
-from meshmoe.node.serving.booking import overhead_bytes
+from meshmoe.node.serving.leases import overhead_bytes
 from meshmoe.node.table.driver import Reserve, TableDriver
-from meshmoe.node.worker import nodes_here
+from meshmoe.node.worker import free_share_bytes
 from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for
 from meshmoe.state.offers import idle_offer
 
@@ -48,7 +47,7 @@ class ModelMemory:
             if self._idle_offer is None:
                 measure = partial(idle_offer, self._host.settings, opens_gpus=True)
                 offer = await trio.to_thread.run_sync(measure, abandon_on_cancel=True)
-                self._idle_offer = _with_more_vram(offer, self._table.vram_bytes)
+                self._idle_offer = _with_more_vram(offer, self._table.local_usage.vram_bytes)
 
     def offer(self) -> MemoryOffer | None:
         """Return the memory that the node would have for a shared model if it held no other. None if it is unknown."""
@@ -56,11 +55,11 @@ class ModelMemory:
         if host.worker is not None:
             offer = host.worker.memory_offer(host.settings)
         elif self._idle_offer is not None and host.network is not None:
-            free_bytes = memory().available_bytes // nodes_here(host.network.peers)
+            free_bytes = free_share_bytes(host.network.peers)
             offer = msgspec.structs.replace(self._idle_offer, free_bytes=free_bytes)
         else:
             return None
-        return msgspec.structs.replace(offer, free_bytes=offer.free_bytes + self._table.taken_bytes)
+        return msgspec.structs.replace(offer, free_bytes=offer.free_bytes + self._table.local_usage.taken_bytes)
 
     async def missing_bytes(self, needs: ModelNeeds) -> int:
         """Return the RAM that this node lacks to hold a model by itself, once all models that may give way have."""
@@ -72,7 +71,7 @@ class ModelMemory:
         keeps_gpus = worker is not None and not self._table.machine.may_sleep
         if keeps_gpus:
             offer = await trio.to_thread.run_sync(partial(idle_offer, settings, opens_gpus=True))
-            offer = _with_more_vram(offer, self._table.vram_bytes)
+            offer = _with_more_vram(offer, self._table.local_usage.vram_bytes)
         elif (whole := self.offer()) is not None:
             offer = _with_gpus_of(offer, whole)
         wanted_bytes = await trio.to_thread.run_sync(wanted_ram_bytes, usable_offer(offer, needs), needs)

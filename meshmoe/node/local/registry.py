@@ -293,9 +293,10 @@ class ModelRegistry(ModelSelector):
             info = _info_of(entry)
             if (model := self.table.loaded.get(entry.weights)) is not None:
                 context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
+                size_bytes = max(1, self.table.accounts[entry.weights].usage().size_bytes)
                 info = msgspec.structs.replace(
                     info,
-                    memory_bytes=self.table.taken_by(entry.weights) if holders[entry.weights] == entry.name else 0,
+                    memory_bytes=size_bytes if holders[entry.weights] == entry.name else 0,
                     context_tokens=context_tokens,
                     expires_s=self.table.expires_s(entry.weights),
                     offer=None if self.spreading is None else self.spreading.offer(entry),

@@ -17,7 +17,7 @@ import trio
 
 from meshmoe.core.chat_tags import prefix_for_salt
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.engine.draft_loading import draft_warning, drafter_weight_bytes
+from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import (
     FinishEvent,
@@ -28,7 +28,8 @@ from meshmoe.engine.generation import (
     TokenEvent,
 )
 from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
-from meshmoe.node.serving.booking import Booking
+from meshmoe.node.serving.account import MemoryAccount
+from meshmoe.node.serving.leases import ResponseLeases, track_engine
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.remote.client import Client
 from meshmoe.status.schema import DraftSourceStatus, LatencyStatus, ServingStatus
@@ -166,13 +167,14 @@ _CALLS_RECENT_S = 10.0
 class Serving:
     """Runs requests on the engine, counts them by outcome, and accumulates their statistics."""
 
-    def __init__(self, engine: Engine, vision: VisionService) -> None:
+    def __init__(self, engine: Engine, vision: VisionService, account: MemoryAccount) -> None:
+        """``account`` gets the leases of the engine, the vision encoder and the requests."""
         self._engine = engine
         self.vision = vision
-        self.booking = Booking(engine.model.vocabulary_size)
-        self.booking.vision_bytes = lambda: vision.size_bytes + vision.working_bytes
-        self.booking.drafter_bytes = lambda: drafter_weight_bytes(engine.backend)
-        vision.holding = self.booking.holding
+        self.account = account
+        self._responses = ResponseLeases(account, engine.model.vocabulary_size)
+        track_engine(account, engine)
+        vision.use_account(account)
         self.finished = 0
         self.failed = 0
         self.cancelled = 0
@@ -205,7 +207,7 @@ class Serving:
         try:
             await encode(await self.vision.unknown(request.images))
             async with (
-                self.booking.for_request(request) as note_token,
+                self._responses.for_request(request) as note_token,
                 self._engine.generate(request, encode) as events,
             ):
 

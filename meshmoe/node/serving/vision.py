@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, closing, nullcontext, suppress
+from contextlib import closing, suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -57,6 +57,7 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.network.network import Network
+from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.state.paths import IMAGE_FILES
 
 logger = logging.getLogger(__name__)
@@ -78,6 +79,8 @@ drop them and read them from a file again.
 
 _CHECK_S = 10.0
 
+_ENCODER_LEASE = "vision encoder"
+
 _TIMED_IMAGES = 4
 """The speed is that of so many recent images."""
 
@@ -94,7 +97,6 @@ class VisionService:
         encode_elsewhere: Gets an image and the bytes of the encoder's weights. It returns a peer and the rows from it,
             or None if this node should compute them.
         queued_work: The multiply-adds of the images that this node is encoding or has yet to encode.
-        holding: Books memory for the duration of a block, or raises `CapacityError`.
     """
 
     def __init__(
@@ -138,7 +140,7 @@ class VisionService:
         self._working_bytes = 0
         self.encode_elsewhere: _EncodeElsewhere | None = None
         self.queued_work = 0
-        self.holding: Callable[[int], AbstractAsyncContextManager[None]] = lambda _: nullcontext()
+        self._account = MemoryAccount()
         self._queued = Counter[bytes]()
         """The number of requests that wait for this node to encode each image."""
         self._sent = dict[bytes, trio.Event]()
@@ -157,15 +159,16 @@ class VisionService:
         self._looking = trio.CapacityLimiter(1)
         self._reading = trio.CapacityLimiter(1)
 
+    def use_account(self, account: MemoryAccount) -> None:
+        """Book the encoder, the buffers that it keeps for its next image, and the images in a model's account."""
+        self._account = account
+        account.track(_ENCODER_LEASE, lambda: Usage(self.weight_bytes and self.weight_bytes + self._working_bytes))
+        account.track("images", lambda: Usage(self.size_bytes - self.weight_bytes))
+
     @property
     def weight_bytes(self) -> int:
         """The RAM that the encoder's weights take now."""
         return 0 if self._encoder is None else self._encoder.weight_bytes
-
-    @property
-    def working_bytes(self) -> int:
-        """The buffers that the encoder keeps for its next image."""
-        return self._working_bytes if self.weight_bytes else 0
 
     @property
     def size_bytes(self) -> int:
@@ -251,7 +254,7 @@ class VisionService:
             found = found.emptied(data)
         if found is None:
             pixel_bytes = await trio.to_thread.run_sync(decoding_bytes, data)
-            async with self._decoding, self.holding(pixel_bytes):
+            async with self._decoding, self._account.lease("images", pixel_bytes):
                 found = await trio.to_thread.run_sync(
                     vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
                 )
@@ -346,7 +349,8 @@ class VisionService:
             image_bytes = 4 * look.row_count * look.row_floats
             if not look.inputs:  # It is decoded again.
                 image_bytes += await trio.to_thread.run_sync(decoding_bytes, look.file)
-            async with self._encoding, self.holding(image_bytes + max(0, working_bytes - self._working_bytes)):
+            image_bytes += max(0, working_bytes - self._working_bytes)
+            async with self._encoding, self._account.lease("images", image_bytes):
                 self._working_bytes = max(self._working_bytes, working_bytes)
                 return await trio.to_thread.run_sync(
                     self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
@@ -389,7 +393,8 @@ class VisionService:
             if before is not None and (before.weight_bytes or not needs_weights):
                 return before
             if isinstance(self._source, Checkpoint):
-                async with self.holding(await trio.to_thread.run_sync(self._stored_bytes, self._source)):
+                stored_bytes = await trio.to_thread.run_sync(self._stored_bytes, self._source)
+                async with self._account.lease(_ENCODER_LEASE, stored_bytes):
                     loaded = await trio.to_thread.run_sync(self._load_own, self._source)
             elif self._is_converted:
                 loaded = await self._load_converted_from_store()
@@ -423,7 +428,7 @@ class VisionService:
         place = self._source.directory / ENCODER
         if not await trio.to_thread.run_sync(is_intact, place):
             raise CheckpointError(f"the vision encoder in {place} is damaged: `meshmoe pull NAME` downloads the model")
-        async with self.holding(await trio.to_thread.run_sync(file_bytes, place / SINGLE_FILE)):
+        async with self._account.lease(_ENCODER_LEASE, await trio.to_thread.run_sync(file_bytes, place / SINGLE_FILE)):
             return await trio.to_thread.run_sync(self._load_converted, place)
 
     def _load_converted(self, directory: Path) -> VisionEncoder:
@@ -454,7 +459,7 @@ class VisionService:
                 "no digest for it: to verify it, restart this node with --peer set to one that is up to date"
             )
         with closing(await trio.to_thread.run_sync(TensorFiles, place)) as files:
-            async with self.holding(sum(spec.size_bytes for spec in files.tensors.values())):
+            async with self._account.lease(_ENCODER_LEASE, sum(spec.size_bytes for spec in files.tensors.values())):
                 return await trio.to_thread.run_sync(self._load, place, files, digest)
 
 

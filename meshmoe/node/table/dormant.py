@@ -51,7 +51,8 @@ class Share(NamedTuple):
     def of(cls, worker: Worker) -> Share:
         """Return the part that a worker has now."""
         capacity_bytes = worker.custody.budget.memory_bytes * 100 // worker.compact_percent
-        return cls(tuple(worker.custody.wanted), capacity_bytes, worker.maps_experts, worker.booked_bytes)
+        ram_bytes = worker.serving.account.usage().booked_bytes
+        return cls(tuple(worker.custody.wanted), capacity_bytes, worker.maps_experts, ram_bytes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ import time
 import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -28,6 +28,7 @@ from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry
 from meshmoe.mesh.table.events import Measured, MemoryInUseError, ModelKey, Request, SharedModel
 from meshmoe.mesh.table.machine import WAIT_S_MAX, ModelTable
+from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.requests import Meters
 
 logger = logging.getLogger(__name__)
@@ -60,9 +61,6 @@ class Sharing(Protocol):
     def pin(self, stack: ExitStack) -> Any:
         """Return the current shared model for one request, which ends with ``stack``."""
 
-    def with_own_memory(self, measured: Measured) -> Measured:
-        """Add the shared model's memory to a measurement."""
-
 
 @dataclass(eq=False)
 class _Answer:
@@ -91,6 +89,7 @@ class TableDriver:
         machine: The state machine that makes the decisions.
         sharing: Attaches the mesh to the shared models; None on a node without a mesh.
         loaded: The local models that are open.
+        accounts: The memory accounts of all open models.
         meters: Request statistics by the name of a local model, which outlast unloading.
         counts: By that name, the number of ``requests``, ``loads`` and ``load_failures``.
         sizing: Held while an engine measures the free memory and takes its VRAM, which no booking covers.
@@ -103,6 +102,7 @@ class TableDriver:
         self.machine = machine
         self.sharing: Sharing | None = None
         self.loaded: dict[Any, Any] = {}
+        self.accounts: dict[ModelKey, MemoryAccount] = {}
         self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
         self.sizing = trio.Lock()
@@ -175,12 +175,17 @@ class TableDriver:
                 self._lives[key].cancel()
 
     def measure(self) -> Measured:
-        """Measure the free memory, and what the open models hold."""
-        unused_bytes = sum(model.unused_bytes for model in self.loaded.values())
-        vram_bytes = {key: model.vram_bytes for key, model in self.loaded.items()}
-        free_bytes = memory().available_bytes - FREE_BYTES_MIN - unused_bytes
-        measured = Measured(free_bytes, vram_bytes=vram_bytes, is_limited=is_memory_limited())
-        return measured if self.sharing is None else self.sharing.with_own_memory(measured)
+        """Measure the free memory, and the accounts of the open models."""
+        usages = {key: account.usage() for key, account in self.accounts.items()}
+        shared_bytes = sum(usage.promised_bytes for key, usage in usages.items() if isinstance(key, SharedModel))
+        local_bytes = Usage.sum_of(usages.values()).promised_bytes - shared_bytes
+        return Measured(
+            free_bytes=memory().available_bytes - FREE_BYTES_MIN - local_bytes,
+            promised_bytes=shared_bytes,
+            booked_bytes={key: usage.booked_bytes for key, usage in usages.items()},
+            vram_bytes={key: usage.vram_bytes for key, usage in usages.items()},
+            is_limited=is_memory_limited(),
+        )
 
     async def until(self, is_so: Callable[[], object]) -> None:
         """Wait until something about the table is so. Each step wakes the caller, so this is not for requests."""
@@ -273,10 +278,11 @@ class TableDriver:
         """Open a model, keep it until it is to close, and free its memory."""
         marker = _Cycle()
         error = None
+        reserve = Reserve(self, key)
         try:
             try:
-                with self._lives[key]:
-                    await self._load_and_keep(key, opener)
+                with self._lives[key], closing(reserve.account):
+                    await self._load_and_keep(key, opener, reserve)
             except Exception as group:
                 error = self._note_failure(key, cause(group))
             leftover = weakref.ref(marker)
@@ -286,22 +292,22 @@ class TableDriver:
                 free_memory(leftover)
         finally:
             del self._lives[key]
-            if key in self._answers:  # A request that was interrupted still waits in `Reserve.more`.
+            if key in self._answers:  # A request that was interrupted still waits for a lease.
                 self._answers[key].give(error=NotReadyError(f"{key.name} has been unloaded: try again"))
             self.feed(events.Closed(key, error))
         self.on_change()
 
-    async def _load_and_keep(self, key: ModelKey, opener: Opener) -> None:
+    async def _load_and_keep(self, key: ModelKey, opener: Opener, reserve: Reserve) -> None:
         began_s = trio.current_time()
-        reserve = Reserve(self, key)
         sharing = self.sharing if isinstance(key, SharedModel) else None
         async with opener(key, reserve, self.meters[key.name]) if sharing is None else sharing.open(reserve) as model:
             await trio.lowlevel.checkpoint_if_cancelled()
             try:
                 # From now on, closing cancels only this wait, so that the model's tasks can end in order.
                 with trio.CancelScope() as self._lives[key]:
+                    self.accounts[key] = reserve.account
                     if sharing is None:
-                        size = format_size(reserve.booked_bytes)
+                        size = format_size(reserve.account.usage().booked_bytes)
                         logger.info("loaded %s in %.1f s (%s)", key.name, trio.current_time() - began_s, size)
                         self.counts[key.name]["loads"] += 1
                         self.loaded[key] = model
@@ -309,7 +315,9 @@ class TableDriver:
                     self.on_change()
                     await trio.sleep_forever()
             finally:
+                self.feed(self.measure())  # Other models count on this memory until it is free.
                 self.loaded.pop(key, None)
+                del self.accounts[key]
                 self.feed(events.Closing(key))
         logger.info("unloaded %s", key.name)
 
@@ -337,19 +345,9 @@ class TableDriver:
         return spare_bytes
 
     @property
-    def taken_bytes(self) -> int:
-        """The RAM that the local models have taken from the operating system."""
-        return sum(map(self.taken_by, self.loaded))
-
-    def taken_by(self, key: ModelKey) -> int:
-        """Return the part of an open local model's booking that it has taken: all but its empty KV cache."""
-        unused_bytes: int = self.loaded[key].unused_bytes
-        return max(1, self.machine.entries[key].memory_bytes - unused_bytes)
-
-    @property
-    def vram_bytes(self) -> int:
-        """The memory that they take on GPUs."""
-        return sum(model.vram_bytes for model in self.loaded.values())
+    def local_usage(self) -> Usage:
+        """The memory of the open models that are not shared."""
+        return Usage.sum_of(self.accounts[key].usage() for key in self.loaded)
 
     def reachable_bytes(self) -> int:
         """Return the RAM that a local model could get if all others that may give way did."""
@@ -362,13 +360,15 @@ class TableDriver:
 
 
 class Reserve:
-    """Books memory for a model. Only one task may wait for it at a time."""
+    """Books the estimate that admits a model's load. Only one task may wait for it at a time."""
 
     def __init__(self, table: TableDriver, key: ModelKey) -> None:
         self._table = table
         self._key = key
         self.sizing = table.sizing
         """See `TableDriver.sizing`."""
+        self.account = MemoryAccount(self._confirm)
+        """The model's leases, which replace the estimate once it is open."""
 
     async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
         """Set the model's booking of RAM. Other models are closed if necessary.
@@ -390,10 +390,9 @@ class Reserve:
             if not await self._table.ask(events.NeedsVram(self._key)):
                 return
 
-    async def more(self, more_bytes: int) -> None:
-        """Add to the booking of a model that is open. Raises `CapacityError`."""
+    async def _confirm(self, total_bytes: int) -> None:
         with trio.CancelScope(shield=True):  # The table would grant it all the same.
-            await self(self.booked_bytes + more_bytes)
+            await self(total_bytes)
 
     def spare_bytes(self, taken_bytes: int) -> int:
         """Return the RAM that is spare now beyond the model's booking, of which it has taken so much."""
@@ -415,7 +414,7 @@ class Reserve:
         return self._table.machine.entries[self._key].memory_bytes
 
     def settle(self, total_bytes: int) -> None:
-        """Replace the booking with what the model takes."""
+        """Replace the estimate with a better one."""
         self._table.feed(events.Booked(self._key, total_bytes))
 
 

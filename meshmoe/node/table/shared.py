@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
-from dataclasses import replace
 from typing import Protocol
 
 import msgspec
@@ -16,11 +15,10 @@ from meshmoe.mesh.gossip.roster import sleep_reports
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.switching.sleep import SleepReport, SleepStage
 from meshmoe.mesh.table import events
-from meshmoe.mesh.table.events import Measured, MeshState, Request, SharedModel
+from meshmoe.mesh.table.events import MeshState, Request, SharedModel
 from meshmoe.mesh.table.machine import STOP_S, ModelTable
 from meshmoe.network.network import Network
-from meshmoe.node.served_model import PinnedModel, vram_bytes
-from meshmoe.node.serving.booking import kv_ram
+from meshmoe.node.served_model import PinnedModel
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import Reserve, TableDriver
@@ -275,19 +273,6 @@ class SharedDriver:
         pinned = stack.enter_context(self._node.pinned())
         pinned.admit()
         return pinned
-
-    def with_own_memory(self, measured: Measured) -> Measured:
-        """See `Sharing`."""
-        attached = self._attached
-        if attached is None or (worker := attached.worker) is None:
-            return measured
-        unused_kv_bytes = kv_ram(worker.engine.backend).free_bytes
-        return replace(
-            measured,
-            promised_bytes=worker.pool.free_bytes + unused_kv_bytes + worker.serving.booking.held_bytes,
-            shared_bytes=worker.booked_bytes,
-            vram_bytes={**measured.vram_bytes, attached.key: vram_bytes(worker.engine)},
-        )
 
     # -- the model whose turn it is ------------------------------------------------------------------------------------
 

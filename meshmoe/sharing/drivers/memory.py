@@ -144,6 +144,11 @@ class MemoryDriver:
         """The memory that the experts have beside the KV cache."""
         return min((self._applied or self._own_part()).expert_bytes, self._needs.expert_bytes)
 
+    @property
+    def expert_ram_bytes(self) -> int:
+        """The part of `expert_bytes` that is not on GPUs."""
+        return max(0, self.expert_bytes - (self._applied or self._own_part()).gpu_expert_bytes)
+
     def context_problem(self) -> CapacityError | None:
         """Return the refusal for a model that cannot have its ``--context``.
 

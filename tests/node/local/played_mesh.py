@@ -27,6 +27,7 @@ from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.node.local import registry, spreading
 from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.table import driver
 
@@ -212,7 +213,6 @@ def _revision_of(entry, settings):
 
 
 class _Model(SimpleNamespace):
-    unused_bytes = vram_bytes = 0
     is_hashed = True
 
     @property
@@ -227,6 +227,7 @@ async def _open_model(entry, settings, reserve, _meters):
     await trio.sleep(2)
     if machine.is_damaged:
         raise CheckpointError("its file is cut short")
+    reserve.account.track("weights", lambda: Usage(MODEL_BYTES))
     yield _Model(
         name=entry.name,
         model_name=entry.name,

@@ -10,7 +10,7 @@ import pytest
 
 from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.node.local import forwarding
-from meshmoe.node.serving.booking import overhead_bytes
+from meshmoe.node.serving.leases import overhead_bytes
 from meshmoe.transport.messages import ForwardCall
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import expected_tokens, loaded, until

@@ -40,6 +40,7 @@ from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.serving.account import MemoryAccount
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.sharing.weights.source import fetch_model, open_checkpoint
@@ -449,14 +450,20 @@ def test_an_image_is_encoded_again_only_if_the_kv_cache_lacks_it(family, tmp_pat
 
     async def main():
         async with open_engine(model, pool_of(source, model, model.experts)) as engine:
-            serving = Serving(engine, VisionService(source, model, _unasked))
+            serving = Serving(engine, VisionService(source, model, _unasked), MemoryAccount())
             first, count = await answer(serving)
             assert (len(first), count) == (3, 5)
             assert await answer(serving) == (first, 0)
             tokens, count = await answer(serving, "another")
             assert (tokens, count >= 4) == (first, True)
-            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept))) == (first, 5)
-            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept))) == (first, 0)
+            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept), MemoryAccount())) == (
+                first,
+                5,
+            )
+            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept), MemoryAccount())) == (
+                first,
+                0,
+            )
 
     trio.run(main)
 

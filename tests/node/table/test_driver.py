@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import wraps
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -19,6 +20,8 @@ from meshmoe.core.resources import Memory
 from meshmoe.mesh.table.events import Request
 from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.node.local.catalog import Weights
+from meshmoe.node.serving import account
+from meshmoe.node.serving.account import Usage
 from meshmoe.node.table import driver
 from meshmoe.node.table.driver import FREE_BYTES_MIN, TableDriver
 
@@ -46,7 +49,8 @@ class Machine:
         self.log.append(f"+{entry.name}")
         self.used_bytes += entry.size_bytes
         try:
-            yield SimpleNamespace(name=entry.name, unused_bytes=0, vram_bytes=entry.size_bytes)
+            reserve.account.track("weights", lambda: Usage(entry.size_bytes, vram_bytes=entry.size_bytes))
+            yield SimpleNamespace(name=entry.name)
         finally:
             self.used_bytes -= entry.size_bytes
             self.log.append(f"-{entry.name}")
@@ -224,8 +228,8 @@ async def test_an_idle_model_gives_up_its_vram(machine):
 
     machine.models = TableDriver(ModelTable(math.inf, None))
     await machine.nursery.start(machine.models.run, open_on_gpu)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(trio.to_thread, "run_sync", _at_once)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(trio.to_thread, "run_sync", _at_once)
         await machine.ask(A)
         await machine.ask(B)
     assert machine.log == ["+a", "-a", "+b"]
@@ -243,11 +247,13 @@ async def test_an_open_model_books_more_within_the_budget(machine):
     await machine.nursery.start(machine.models.run, open_model)
     await machine.ask(B)
     async with machine.models.use(Request(A)):
-        await reserves[A].more(50)
-        assert (machine.log, reserves[A].booked_bytes) == (["+b", "+a", "-b"], 150)
-        with pytest.raises(CapacityError, match=r"\(30 bytes\) are missing: raise --local-memory"):
-            await reserves[A].more(100)
-    await machine.ask(replace(C, size_bytes=70))
+        with patch.object(account, "SMALL_LEASE_BYTES", 0):
+            async with reserves[A].account.lease("images", 50):
+                assert (machine.log, reserves[A].booked_bytes) == (["+b", "+a", "-b"], 150)
+                with pytest.raises(CapacityError, match=r"\(30 bytes\) are missing: raise --local-memory"):
+                    async with reserves[A].account.lease("images", 100):
+                        pass
+    await machine.ask(replace(C, size_bytes=120))
     assert machine.log[3:] == ["+c"]
 
 

@@ -11,8 +11,8 @@ import trio
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import Memory
 from meshmoe.node import attachment
+from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.table import driver
-from meshmoe.node.worker import Worker
 from tests.model.store.stores import small_gguf
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
@@ -131,9 +131,7 @@ async def test_the_shared_model_and_another_take_turns_in_memory_that_holds_one(
             is_free = a.worker is None and not a.models.table.loaded
             return Memory(2 * size_bytes, size_bytes if is_free else 0)
 
-        settle = driver.Reserve.settle
-        monkeypatch.setattr(Worker, "booked_bytes", size_bytes)
-        monkeypatch.setattr(driver.Reserve, "settle", lambda one, _: settle(one, size_bytes))
+        monkeypatch.setattr(MemoryAccount, "usage", lambda _: Usage(size_bytes))
         monkeypatch.setattr(driver, "memory", memory)
         assert tokens_of(await complete(client, "small")) == small
         await all_asleep(a, b)

@@ -132,8 +132,8 @@ class TableNode(SwitchNode):
             case events.Reject(request, error):
                 self._refuse(request, error)
             case events.Measure():
-                shared_bytes = self._taken_bytes.get(key_of(self.model))
-                self.tell(events.Measured(self.memory_bytes - sum(self._taken_bytes.values()), 0, shared_bytes))
+                taken_bytes = dict(self._taken_bytes)
+                self.tell(events.Measured(self.memory_bytes - sum(taken_bytes.values()), 0, taken_bytes))
             case events.Open(LocalModel() as model):
                 self.process.after(0.1, partial(self._open_local, model))
             case events.Open(key):

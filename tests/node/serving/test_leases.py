@@ -3,7 +3,7 @@
 import io
 import json
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -17,8 +17,9 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.speculative import OFF
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.local import loading
-from meshmoe.node.serving import booking
-from meshmoe.node.serving.booking import Booking, overhead_bytes
+from meshmoe.node.serving import leases
+from meshmoe.node.serving.account import MemoryAccount, Usage
+from meshmoe.node.serving.leases import ResponseLeases, overhead_bytes
 from meshmoe.sharing.weights.source import drafter_bytes_for
 from tests.engine.support import EDGE_12M
 from tests.node.local.serving_support import loaded, until
@@ -32,26 +33,14 @@ VOCABULARY = 100_000
 SCHEMA = {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "schema": {"type": "object"}}}}
 
 
-class Account:
-    def __init__(self, limit_bytes):
-        self.booked_bytes = overhead_bytes(VOCABULARY)
-        self.limit_bytes = self.booked_bytes + limit_bytes
-
-    async def more(self, more_bytes):
+def account_with(limit_bytes):
+    async def confirm(total_bytes):
         await trio.sleep(1)
-        if self.booked_bytes + more_bytes > self.limit_bytes:
+        if total_bytes > limit_bytes:
             raise CapacityError("no memory")
-        self.booked_bytes += more_bytes
 
-    def settle(self, total_bytes):
-        self.booked_bytes = total_bytes
-
-
-def booked(limit_bytes, *, may_overbook=False):
-    account = Account(limit_bytes)
-    own = Booking(VOCABULARY)
-    own.attach(account, lambda: may_overbook)
-    return own, account
+    account = MemoryAccount(confirm)
+    return account, ResponseLeases(account, VOCABULARY)
 
 
 def request_with(**sampling):
@@ -59,46 +48,63 @@ def request_with(**sampling):
 
 
 def test_responses_are_booked_as_they_grow_and_given_back():
-    own, account = booked(1 << 30)
-    before_bytes = account.booked_bytes
+    account, responses = account_with(1 << 30)
 
     async def respond(tokens):
-        async with own.for_request(request_with(logprobs=20)) as note_token:
+        async with responses.for_request(request_with(logprobs=20)) as note_token:
             for _ in range(tokens):
                 note_token()
             await trio.sleep(10)
 
     async def main():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(own.run)
             nursery.start_soon(respond, 10)
             nursery.start_soon(respond, 20_000)
             await trio.sleep(5)
-            assert account.booked_bytes - before_bytes == own.held_bytes > 100 * MIB
-            await trio.sleep(10)
-            assert (account.booked_bytes, own.held_bytes) == (before_bytes, 0)
-            nursery.cancel_scope.cancel()
+            assert account.leases()["responses"].promised_bytes == account.usage().booked_bytes > 100 * MIB
+        assert account.leases() == {}
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 @pytest.mark.parametrize("sampling", [{"logprobs": 20}, {"json_schema": "{}"}])
 def test_a_request_without_memory_is_refused_before_it_starts_unless_weights_can_be_paged(sampling):
-    async def start(own, **sampling):
-        async with own.for_request(request_with(**sampling)):
+    account, responses = account_with(0)
+
+    async def start(**sampling):
+        async with responses.for_request(request_with(**sampling)):
             pass
 
     async def main():
-        own, account = booked(0)
         with pytest.raises(CapacityError):
-            await start(own, **sampling)
-        await start(own)
-        assert (account.booked_bytes, own.held_bytes) == (own.size_bytes, 0)
-        own, account = booked(0, may_overbook=True)
-        await start(own, **sampling)
-        assert account.booked_bytes == own.size_bytes
+            await start(**sampling)
+        await start()
+        assert account.usage() == Usage()
+        account.may_overbook = lambda _: True
+        await start(**sampling)
+        assert account.usage() == Usage(leases.grammar_bytes(VOCABULARY) if "json_schema" in sampling else 0)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_leases_that_ask_at_once_never_get_the_same_memory():
+    account, _ = account_with(100 * MIB)
+    granted = []
+
+    async def hold():
+        with suppress(CapacityError):
+            async with account.lease("images", 30 * MIB):
+                granted.append(account.usage().booked_bytes)
+                await trio.sleep(100)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for _ in range(10):
+                nursery.start_soon(hold)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert granted == [30 * MIB, 60 * MIB, 90 * MIB]
+    assert account.usage() == Usage()
 
 
 def test_a_photo_is_booked_by_its_pixels_and_not_by_its_file():
@@ -122,7 +128,7 @@ async def serving(tmp_path, path, is_shared, **options):
 @pytest.mark.parametrize("is_shared", [False, True])
 @in_trio
 async def test_ps_shows_the_tables_for_a_schema_and_a_limit_refuses_them(tiny, tmp_path, monkeypatch, is_shared):
-    monkeypatch.setattr(booking, "_GRAMMAR_BYTES", 256 << 10)
+    monkeypatch.setattr(leases, "_GRAMMAR_BYTES", 256 << 10)
 
     async with serving(tmp_path, tiny(), is_shared) as (_, client, name):
 
@@ -151,7 +157,7 @@ async def test_a_response_of_too_many_log_probabilities_is_refused_before_it_sta
 
 @in_trio
 async def test_a_stream_needs_no_memory_for_the_alternatives_that_it_has_sent(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr(booking, "_LOGPROB_BYTES", MIB)
+    monkeypatch.setattr(leases, "_LOGPROB_BYTES", MIB)
     async with serving(tmp_path, tiny(), False, local_memory_bytes=200 * MIB) as (_, client, name):
         body = {"model": name, "prompt": "a", "max_tokens": 20, "logprobs": 20}
         assert (await client.post("/v1/completions", json=body)).status_code == 503
@@ -160,8 +166,8 @@ async def test_a_stream_needs_no_memory_for_the_alternatives_that_it_has_sent(ti
 
 @in_trio
 async def test_an_empty_kv_cache_leaves_memory_for_a_schema(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr(booking, "grammar_bytes", lambda _: 115 * MIB)
-    monkeypatch.setattr(loading, "grammar_bytes", booking.grammar_bytes)
+    monkeypatch.setattr(leases, "grammar_bytes", lambda _: 115 * MIB)
+    monkeypatch.setattr(loading, "grammar_bytes", leases.grammar_bytes)
     model = shutil.copytree(tiny(), tmp_path / "long")
     config = json.loads((model / "config.json").read_bytes())
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 1 << 20}))
@@ -235,7 +241,7 @@ async def test_a_draft_model_that_exceeds_the_limit_is_refused_before_it_is_load
 
 @in_trio
 async def test_a_vocabulary_that_exceeds_the_limit_is_refused_and_books_nothing(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr(booking, "_TOKENIZER_BYTES", MIB)
+    monkeypatch.setattr(leases, "_TOKENIZER_BYTES", MIB)
     async with serving(tmp_path, tiny(), False, local_memory_bytes=200 * MIB) as (node, client, name):
         refused = await complete(client, name)
         assert (refused.status_code, "raise --local-memory" in refused.text) == (503, True)
