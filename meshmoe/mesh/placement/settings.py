@@ -14,6 +14,9 @@ class _PlacementConfig:
             further member. A lower value follows noise, and a higher one leaves speed unused. A change that only
             frees memory or adds copies may cost half of this, so that no two changes can undo each other.
         repaid_s: The period within which a plan must repay its transfer. A longer one moves weights for less gain.
+        reshuffle_margin: The further share of the time that a plan must save if it replaces all experts of the working
+            nodes, and in proportion if it replaces fewer. Among so many possible plans, errors of measurement always
+            favor some. A lower value lets nodes swap their shares for that, and a higher one keeps a slower plan.
         second_copy_worth: How much slower than the fastest plan one may be that gives every expert two holders.
         burst_worth: How many times the slowest stage of a pipeline counts beside the time of a single request. A
             higher value moves weights for a smaller gain with concurrent requests.
@@ -50,6 +53,7 @@ class _PlacementConfig:
 
     margin: float = 0.05
     repaid_s: float = 3600.0
+    reshuffle_margin: float = 0.25
     second_copy_worth: float = 0.3
     burst_worth: float = 2.0
     peer_speed_trust: float = 0.75

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from statistics import median
 
 import networkx as nx
@@ -37,8 +38,8 @@ _UNMEASURED_SLOWER = 20.0
 """About how much slower the weakest machine of a home is than the strongest."""
 
 _NOISE_FACTOR_MAX = 1.5
-"""Identical machines have measured prefill speeds that differ by a factor of 1.36. A larger one has a lasting cause,
-such as a battery's power limit."""
+"""Identical machines have measured speeds that differ by a factor of 1.36. A larger one has a lasting cause, such as a
+battery's power limit."""
 
 _RTT_NOISE_S = 0.75e-3
 """Waking a sleeping or busy CPU makes the round trips of identical links differ by up to this much."""
@@ -179,7 +180,7 @@ def planner_view_of(
     for name, view in serving.items():
         assert view.info is not None
         rows_per_s = float(demand[name].sum()) / int(model.layer_top_k.sum())
-        machine = _machine(model, view.info, usual, _expert_rows_per_s(view.info, infos))
+        machine = _machine(model, view.info, usual, infos)
         graph.add_node(name, **{MACHINE_KEY: _with_load(machine, view.load or Load(0, 0), rows_per_s)})
     measured = {name: link(name) for name in views if name != me}
     own = {name: found or UNKNOWN for name, found in measured.items()}
@@ -252,22 +253,23 @@ def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) ->
                 graph.edges[one, other].update(always=True, exchange=(0.0, 0.0))
 
 
-def _expert_rows_per_s(info: NodeInfo, infos: Sequence[NodeInfo]) -> int:
-    """Return a node's prefill speed: the best that a machine with the same CPU has measured, if that is close enough.
+def _leveled(info: NodeInfo, infos: Sequence[NodeInfo], speed_of: Callable[[NodeInfo], int]) -> int:
+    """Return one of a node's speeds: the best that a machine with the same CPU has measured, if that is close enough.
 
-    The slowest stage sets a pipeline's pace, so a layer that noise gives to one of two equal machines slows down every
-    long prompt. Noise only lowers a measurement.
+    Equal machines would otherwise exchange their layers for noise. And the slowest stage sets a pipeline's pace, so a
+    layer that noise gives to one of them slows down every long prompt. Noise only lowers a measurement.
     """
-    own = info.expert_rows_per_s
+    own = speed_of(info)
     if not info.cpu_kind or info.hardware.gpu_name:
         return own
-    alike = (one.expert_rows_per_s for one in infos if one.cpu_kind == info.cpu_kind and not one.hardware.gpu_name)
-    return max(rows_per_s for rows_per_s in alike if rows_per_s <= _NOISE_FACTOR_MAX * own)
+    alike = (speed_of(one) for one in infos if one.cpu_kind == info.cpu_kind and not one.hardware.gpu_name)
+    return max(speed for speed in alike if speed <= _NOISE_FACTOR_MAX * own)
 
 
-def _machine(model: ModelBytes, info: NodeInfo, usual: float, expert_rows_per_s: int) -> Machine:
+def _machine(model: ModelBytes, info: NodeInfo, usual: float, infos: Sequence[NodeInfo]) -> Machine:
     """Build a `Machine` from a node's published properties. ``usual`` is the read rate of one that has not measured."""
-    fast_s = 1 / (info.read_bytes_per_s or usual)
+    fast_s = 1 / (_leveled(info, infos, attrgetter("read_bytes_per_s")) or usual)
+    expert_rows_per_s = _leveled(info, infos, attrgetter("expert_rows_per_s"))
     read_s = max(fast_s, 1 / (info.memory_bytes_per_s or READ_BYTES_PER_S)) if info.card_bytes else fast_s
 
     def row_share(rows_per_s: int, byte_s: float) -> float:

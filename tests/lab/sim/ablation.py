@@ -22,8 +22,8 @@ from tests.lab.sim.rules import RULES
 
 _TESTS = Path(__file__).parents[2]
 _PATTERNS = (
-    "placement/**/test_*.py",
-    "core/test_slowdown.py",
+    "mesh/placement/**/test_*.py",
+    "mesh/test_slowdown.py",
     "sharing/weights/test_weight_pacer.py",
     "mesh/custody/test_policy.py",
     "lab/sim/test_*.py",

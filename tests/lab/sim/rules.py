@@ -112,6 +112,13 @@ RULES = {
     "plan-does-no-harm": Rule(
         "mesh/placement/search/plan.py", "if _does_no_harm(mesh, plan, unchanged) and", "if", "no_node_slower"
     ),
+    "reshuffle-needs-more-gain": Rule("mesh/placement/search/plan.py", " * unrest", "", "in_an_idle_mesh"),
+    "candidate-that-repairs": Rule(
+        "mesh/placement/search/plan.py", "mesh.is_complete(current) or not current.any()", "True", "that_were_lost"
+    ),
+    "candidate-near-the-plan": Rule(
+        "mesh/placement/search/plan.py", "current.any(axis=(1, 2)).sum() > 2", "False", "the_others_stay"
+    ),
     "plan-outlasts-slowdown": Rule("mesh/placement/search/plan.py", "not mesh.slowed or", "True or", "slow_for_now"),
     "fetching-saves-margin": Rule(
         "mesh/placement/search/plan.py",

@@ -83,6 +83,13 @@ def test_machines_that_differ_keep_their_own_prefill_speeds(here, there):
     assert mesh_of_two(here, there).prefill.expert_s.tolist() == pytest.approx(expected_s)
 
 
+@pytest.mark.parametrize(("there", "planned"), [(10e9, [10e9, 10e9]), (13e9, [8e9, 13e9])], ids=["noise", "throttled"])
+def test_identical_machines_share_their_best_decode_speed(there, planned):
+    peer = measured(B, 8000)
+    mesh = mesh_of_two(measured(A, 8000), replace(peer, info=replace(peer.info, read_bytes_per_s=int(there))))
+    assert (mesh.model.mean_expert_bytes / mesh.expert_s).tolist() == pytest.approx(planned)
+
+
 def test_who_leaves_is_not_planned_for_and_who_is_unknown_is_waited_for():
     sight = see([view(A), view(B, state="leaving"), view(C)], {B: (1e-3, 1e8)})
     assert set(sight.graph) == {A, C} and not sight.whole

@@ -84,6 +84,17 @@ def best_results(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> li
     return sorted(kinds.values(), key=attrgetter("cost_s"))[:kept]
 
 
+def nearby_result(mesh: MeshCosts, current: Mask) -> SearchResult:
+    """Return the outcome of a start in which each node has about its present range, so that few of them move."""
+    line = _line(mesh)
+    layer_bytes = (current * mesh.model.expert_bytes).sum(axis=2)[:, _layer_order(mesh)]
+    first = (layer_bytes > 0).argmax(axis=1)
+    begins = np.where(layer_bytes.any(axis=1), line[first + 1] - layer_bytes[np.arange(len(first)), first], -np.inf)
+    begins = np.minimum(begins, np.maximum(0.0, line[-1] - mesh.capacity_bytes))
+    start = SearchResult(0.0, tuple((node,) for node in range(len(first))), begins)
+    return _Search(mesh, current, [start]).settle(np.random.default_rng(0))[0]
+
+
 def own_result(mesh: MeshCosts, current: Mask, node: int) -> SearchResult:
     """Return the best range of one node while all others stay as they are."""
     teams = tuple((one,) for one in range(len(mesh.nodes)))

@@ -8,7 +8,10 @@ In further candidates, each node holds what its own requests call (`meshmoe.mesh
 fastest node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
 
 Candidates are ranked by `cost_s`: the time per request, penalties for experts with only one holder and for cuts that
-cannot move (`meshmoe.mesh.placement.search.overlaps`), and the time to move the weights and their layers' KV cache.
+cannot move (`meshmoe.mesh.placement.search.overlaps`), the time to move the weights and their layers' KV cache, and a
+penalty for the experts that working nodes replace. After a loss, a plan must also save the margin over one that moves
+only what was lost (`meshmoe.mesh.placement.search.repair`).
+
 A plan that works is never replaced by a slower one, so a new node can do no harm. One in which working nodes fetch from
 peers must also save the margin over the best one in which they do not.
 """
@@ -26,9 +29,17 @@ from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import in_memory_only
 from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.cost.token_time import LACK_S, token_times
-from meshmoe.mesh.placement.search.layer_ranges import SearchResult, best_results, move_times, own_result, parts_of
+from meshmoe.mesh.placement.search.layer_ranges import (
+    SearchResult,
+    best_results,
+    move_times,
+    nearby_result,
+    own_result,
+    parts_of,
+)
 from meshmoe.mesh.placement.search.locality import local_placement
 from meshmoe.mesh.placement.search.overlaps import CenteredRanges, centered_ranges
+from meshmoe.mesh.placement.search.repair import with_lost_layers
 from meshmoe.mesh.placement.search.second_copies import displaced_layers, with_second_copies
 from meshmoe.mesh.placement.settings import SETTINGS
 
@@ -68,13 +79,23 @@ def _priced(mesh: MeshCosts, held: Mask, current: Mask) -> _Priced:
     risk = SETTINGS.second_copy_worth * once
     # Custody would leave gaps in the layers: test_a_plan_leaves_custody_no_second_copy_to_make_in_its_place.
     gaps = 1 + SETTINGS.second_copy_worth * min(1.0, displaced_layers(mesh, held))
+    # Noise favors some plan among so many: test_noise_moves_no_weights_in_an_idle_mesh.
+    unrest = 1 + SETTINGS.reshuffle_margin * _replaced_share(mesh, held, current)
     # Moving weights and their KV cache takes time from requests: test_moving_layers_costs_their_kv_cache_too.
-    total_s = times.mean_s(mesh) * gaps * (1 + risk) + LACK_S * float(lacking) + move_s
+    total_s = times.mean_s(mesh) * gaps * (1 + risk) * unrest + LACK_S * float(lacking) + move_s
     centered = centered_ranges(mesh, times)
     if centered is not None:
         # A burst waits for the slowest stage: test_spare_memory_lets_a_burst_balance_a_pipeline.
         total_s += SETTINGS.burst_worth * centered.saved_s
     return _Priced(held, total_s, gaps * times.token_s(mesh), bool(times.decode.groups), centered)
+
+
+def _replaced_share(mesh: MeshCosts, held: Mask, current: Mask) -> float:
+    """Return what working nodes would load beyond their free capacity, as a share of the experts that they hold."""
+    current_bytes = mesh.held_bytes(current)
+    free_bytes = np.maximum(0, mesh.capacity_bytes - current_bytes)
+    replaced_bytes = np.maximum(0, mesh.held_bytes(held & ~current) - free_bytes)[current_bytes > 0]
+    return float(replaced_bytes.sum() / max(1, current_bytes.sum()))
 
 
 def works(mesh: MeshCosts, held: Mask) -> bool:
@@ -95,6 +116,9 @@ def best_plan(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> tuple
     """
     unchanged = _priced(mesh, current, current)
     results = best_results(mesh, current, rng)
+    # Random starts give most nodes another range: test_a_spare_node_replaces_a_slow_one_while_the_others_stay.
+    if current.any(axis=(1, 2)).sum() > 2:
+        results.append(nearby_result(mesh, current))
     plans = _searched_plans(mesh, current, results, rng)
     # A node that holds everything calls no experts elsewhere, so the others can help it only with whole layers.
     pipelines = [
@@ -111,7 +135,11 @@ def best_plan(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> tuple
     if works(mesh, current):
         # Second copies must not slow down a mesh that works: test_second_copies_make_no_node_slower.
         plans = [plan for plan in plans if _does_no_harm(mesh, plan, unchanged) and _lasts(mesh, plan.held, current)]
+    repairs = [_priced(mesh, held, current) for held in _repaired_plans(mesh, current)]
     best = _cheapest([unchanged, *plans])
+    if repairs and not SETTINGS.is_faster(best.cost_s, _cheapest(repairs).cost_s):
+        best = _cheapest([unchanged, *repairs])
+    plans += repairs
     local = _cheapest([unchanged, *(plan for plan in plans if not _needs_peers(mesh, plan.held, current))])
     # Transfers between working nodes disturb requests, unlike reads from their own disks:
     # test_a_machine_that_returns_with_less_memory_holds_only_what_fits.
@@ -226,6 +254,16 @@ def _paging_plans(mesh: MeshCosts, others: Sequence[Mask]) -> Iterator[Mask]:
             held = other.copy()
             held[node] = mesh.model.exists
             yield held
+
+
+def _repaired_plans(mesh: MeshCosts, current: Mask) -> Iterator[Mask]:
+    """Yield plans that move only the layers which lack experts, or only those experts."""
+    # Other plans give most nodes another range: test_a_crash_moves_only_the_layers_that_were_lost
+    if mesh.is_complete(current) or not current.any():
+        return
+    for held in (with_lost_layers(mesh, current), current.copy()):
+        _cover(mesh, held, np.maximum(0, mesh.capacity_bytes - mesh.held_bytes(held)))
+        yield held
 
 
 def _refilled_plans(mesh: MeshCosts, current: Mask) -> Iterator[Mask]:

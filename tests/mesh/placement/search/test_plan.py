@@ -45,7 +45,7 @@ def test_moving_layers_costs_their_kv_cache_too():
     idle = mesh_of(model, graph)
     graph.nodes["n00"]["box"] = replace(graph.nodes["n00"]["box"], context_bytes=model.total_bytes // 2)
     busy, plan = mesh_of(model, graph), planned(idle)
-    moves_s = [cost_s(mesh, plan, np.roll(plan, 1, axis=0)) - cost_s(mesh, plan, plan) for mesh in (idle, busy)]
+    moves_s = [cost_s(mesh, plan, np.zeros_like(plan)) - cost_s(mesh, plan, plan) for mesh in (idle, busy)]
     assert moves_s[1] == pytest.approx(1.5 * moves_s[0]) and moves_s[0] > 0
 
 
@@ -57,7 +57,7 @@ def test_a_node_that_stores_the_model_pays_only_for_reading_its_disk():
         node["box"] = replace(node["box"], stores_model=True)
     plan = planned(fetching)
     meshes = fetching, mesh_of(model, graph)
-    moves_s = [cost_s(mesh, plan, np.roll(plan, 1, axis=0)) - cost_s(mesh, plan, plan) for mesh in meshes]
+    moves_s = [cost_s(mesh, plan, np.zeros_like(plan)) - cost_s(mesh, plan, plan) for mesh in meshes]
     assert moves_s[1] == pytest.approx(moves_s[0] / 8)  # 1 GB/s against 1 Gbit/s
 
 
