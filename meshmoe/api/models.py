@@ -27,7 +27,7 @@ from meshmoe.chat.formats.modelfile import modelfile_in, with_modelfile
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.encoders.embedding import Embedder
-from meshmoe.library.listing import ModelRow, list_models
+from meshmoe.library.inventory import ModelRow, list_models
 from meshmoe.model.kinds import ModelKind
 from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.local.directory import Selection

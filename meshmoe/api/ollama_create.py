@@ -31,9 +31,9 @@ from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError, MeshmoeError, RequestError
 from meshmoe.core.files import model_path
 from meshmoe.core.nesting import NestingError
-from meshmoe.library.created import CreatedModel, name_for_created
-from meshmoe.library.creating import save_created
-from meshmoe.library.matching import is_among, is_taken
+from meshmoe.library.created import CreatedModel
+from meshmoe.library.creating import name_for_created, save_created
+from meshmoe.library.matching import Copy, Match, resolve
 from meshmoe.library.removal import remove_created, remove_model
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
 from meshmoe.node.local.catalog import CatalogEntry
@@ -171,8 +171,7 @@ async def _download_named(request: Request, name: str) -> CatalogEntry | None:
     """Return this node's download with a name. Raises `RequestError` if the name is not this node's to give."""
     registry = registry_of(request)
     for row in await offered_models(request):
-        names = [row.name, row.full_name, *(row.shared.aliases if row.shared is not None else ())]
-        if not is_among(name, names) and not is_taken(name, names):
+        if resolve(name, [Copy("member", one) for one in row.names], Match.FULL) is None:
             continue
         if row.shared is not None or registry.host is None or row.nodes[0] != registry.host.settings.node:
             where = "the mesh" if row.shared is not None else f"node {row.nodes[0]}"
@@ -188,7 +187,7 @@ async def _download_named(request: Request, name: str) -> CatalogEntry | None:
 async def _source_of(request: Request, selection: Selection) -> CreatedModel:
     """Describe the weights and the preset of a selected model. Raises `MeshmoeError`."""
     registry = registry_of(request)
-    entry = registry.entry_of(selection)
+    entry = selection.preset
     if entry is not None and entry.created is not None:
         return entry.created
     no_modelfile = Modelfile("", is_ollamas=False)

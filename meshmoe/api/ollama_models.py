@@ -30,7 +30,7 @@ from meshmoe.chat.formats.modelfile import (
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.library.listing import ModelRow
+from meshmoe.library.inventory import ModelRow
 from meshmoe.model.files.ollama import license_of
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.loading import ModelCard, storage_of
@@ -161,7 +161,7 @@ def _details(family: str, file_format: str = "", parameters: str = "", quantizat
 
 async def license_for(request: Request, selection: Selection) -> str:
     """Return the text of a selected model's licenses, if this node has them."""
-    entry = registry_of(request).entry_of(selection)
+    entry = selection.preset
     if entry is None or entry.created is not None:
         return "" if entry is None or entry.created is None else entry.created.license
     return await trio.to_thread.run_sync(license_of, entry.name, entry.path)

@@ -21,11 +21,13 @@ from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.units import format_size
 from meshmoe.library.choosing import outline_of
+from meshmoe.library.matching import Match, resolve
 from meshmoe.library.mesh_fit import running_fit
 from meshmoe.library.needs import needs_of
 from meshmoe.library.recommended import recommended_model, require_hub_name
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
+from meshmoe.node.local.catalog import has_files
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
 from meshmoe.node.switch.preparing import describe_on_hub
@@ -90,7 +92,7 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
     except RequestError as error:
         if error.code != "model_not_found":
             raise
-        if (files := (await registry.shareable()).get(name)) is not None:
+        if (files := resolve(name, await registry.shareable(), Match.FULL, among=has_files)) is not None:
             return await _place(node, name, await _read_needs(node, files.path), is_offered=False)
         if (model := recommended_model(name)) is None:
             raise

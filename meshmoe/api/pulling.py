@@ -28,8 +28,9 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
-from meshmoe.library.inventory import stored_models
-from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default, without_host
+from meshmoe.library.inventory import list_models
+from meshmoe.library.matching import NAME_CHARS_MAX, Match, is_among, is_default, resolve, without_host
+from meshmoe.library.places import copies_in, list_copies
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.library.removal import remove_created, remove_model
 from meshmoe.model.files.names import HubName
@@ -103,7 +104,7 @@ async def pull(request: Request) -> ASGIApp:
 
 def _needs_no_download(asked: str, name: HubName, selection: Selection, registry: ModelRegistry) -> bool:
     """Return whether a pull of ``name`` is satisfied by the model that its text already selects."""
-    entry = registry.entry_of(selection)
+    entry = selection.preset
     if entry is not None and entry.created is not None:
         # The registry's model of that name replaces it, as in Ollama. But there, OWNER/NAME never means Hugging Face.
         return not name.is_in_library and without_host(asked) == asked.strip()
@@ -196,7 +197,9 @@ async def delete(request: Request) -> Response:
 
 async def _delete(request: Request, name: str, settings: NodeSettings) -> Response:
     registry = registry_of(request)
-    if await trio.to_thread.run_sync(remove_created, settings.models_dir, name):
+    found = resolve(name, await trio.to_thread.run_sync(copies_in, settings.models_dir), Match.FULL)
+    if found is not None and found.created is not None:
+        await trio.to_thread.run_sync(remove_created, settings.models_dir, found.name)
         await registry.refresh()
         return Response()
     if not is_among(name, registry.mesh_names()) and await trio.to_thread.run_sync(_is_leftover, name):
@@ -228,8 +231,8 @@ async def _delete(request: Request, name: str, settings: NodeSettings) -> Respon
 
 def _is_leftover(name: str) -> bool:
     """Return whether all that this machine has of a model is an interrupted download, or weights from peers."""
-    stored = [one for one in stored_models() if one.full_name == name and one.place != "packed"]
-    return bool(stored) and all(one.is_interrupted or one.place == "peers" for one in stored)
+    rows = list_models(None, list_copies())
+    return any(row.full_name == name and (row.is_interrupted or row.place == "peers") for row in rows)
 
 
 def may_change_models(request: Request) -> bool:

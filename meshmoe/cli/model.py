@@ -23,8 +23,8 @@ from meshmoe.core.errors import (
     raise_if_error,
 )
 from meshmoe.core.files import cache_dir
-from meshmoe.library.created import find_created
-from meshmoe.library.places import find_named, is_short_name, own_models_dir
+from meshmoe.library.matching import Match
+from meshmoe.library.places import find_named, is_short_name
 from meshmoe.mesh.switching.machine import FILES_MISSING
 from meshmoe.status.schema import NodeStatus, SwitchStatus
 
@@ -61,7 +61,8 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     try:
         wanted = MODEL_OR_NAME.convert(name, None, None)
     except CheckpointError as error:
-        if not name or find_created(own_models_dir(), name) is not None:  # a switch would drop its Modelfile
+        found = find_named(name, Match.FULL)
+        if not name or (found is not None and found.created):  # a switch would drop its Modelfile
             raise
         wanted = name
         unusable = error

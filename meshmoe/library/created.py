@@ -8,7 +8,6 @@ records. This module does not import torch.
 from __future__ import annotations
 
 import logging
-import re
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
@@ -16,13 +15,9 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.chat.defaults import Modelfile
-from meshmoe.core.errors import RequestError
 from meshmoe.core.nesting import parse_json
-from meshmoe.library.matching import is_among, is_default, is_taken
 
 logger = logging.getLogger(__name__)
-
-_NAME = re.compile(r"(?:\w[\w-]{0,31}/)?\w[\w.-]{0,79}(:\w[\w.-]{0,79})?", re.ASCII)
 
 
 class FileRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -62,17 +57,6 @@ class CreatedModel(msgspec.Struct, frozen=True):
         return self.modelfile.name
 
 
-def name_for_created(text: str, param: str) -> str:
-    """Return a new model's name with its tag, as Ollama lists it. Raises `RequestError` for the field ``param``."""
-    match = _NAME.fullmatch(text.strip())
-    if match is None or is_default(text):
-        form = "[OWNER/]NAME[:TAG], of letters, digits, '_', '-' and '.'"
-        raise RequestError(
-            f"{param}: {text[:80]!r} cannot be a model's name: use {form}, other than 'default'", param=param
-        )
-    return match[0] if match[1] else f"{match[0]}:latest"
-
-
 def read_created(models_dir: Path | None) -> list[CreatedModel]:
     """List the created models, given the directory of downloads. A damaged record is left out, with one warning."""
     found = []
@@ -82,14 +66,8 @@ def read_created(models_dir: Path | None) -> list[CreatedModel]:
         except FileNotFoundError:  # it has just been deleted
             continue
         except (OSError, ValueError, msgspec.MsgspecError) as error:
-            _warn_once(f"a created model is left out, because {path} is damaged ({error}): create it again")
+            warn_once(f"a created model is left out, because {path} is damaged ({error}): create it again")
     return found
-
-
-def find_created(models_dir: Path | None, name: str) -> CreatedModel | None:
-    """Return the created model with exactly this name, or None."""
-    named = (one for one in read_created(models_dir) if is_among(name, [one.name]) or is_taken(one.name, [name]))
-    return next(named, None)
 
 
 def created_dir(models_dir: Path) -> Path:
@@ -103,5 +81,6 @@ def record_path(models_dir: Path, name: str) -> Path:
 
 
 @lru_cache(maxsize=256)  # a node lists the models again and again
-def _warn_once(text: str) -> None:
+def warn_once(text: str) -> None:
+    """Log a problem with a model's files, unless that has been done."""
     logger.warning("%s", text)

@@ -20,8 +20,8 @@ from typing import NamedTuple
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_size
-from meshmoe.library.finding import Copy
 from meshmoe.library.history import read_history
+from meshmoe.library.matching import Copy
 from meshmoe.library.places import Note, notes_in
 from meshmoe.mesh.custody.records import decode_state
 from meshmoe.state.paths import CUSTODY_FILE, is_running

@@ -6,14 +6,12 @@ A node has no such file until it is given a model's files or its mesh switches. 
 from __future__ import annotations
 
 import logging
-import os
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
-from meshmoe.library.recommended import name_to_pull
 from meshmoe.mesh.switching.records import Ledger, ModelRef
 
 logger = logging.getLogger(__name__)
@@ -48,22 +46,6 @@ class KnownModel(msgspec.Struct, frozen=True):
             return bool(self.path) and (path.is_file() or (path / "config.json").exists() or bool(gguf_files(path)))
         return False
 
-    def is_called(self, text: str) -> bool:
-        """Return whether a user's text is the model's path, its listed name or its name on the hub, in any case."""
-        path = absolute_path(text)
-        return self.is_named(text, path, is_on_disk=path is not None and os.path.exists(path))  # noqa: PTH110
-
-    def is_named(self, text: str, path: Path | None, *, is_on_disk: bool) -> bool:
-        """Do what `is_called` does without I/O, given the text's `absolute_path` and whether that exists."""
-        if self.path and path == Path(self.path):
-            return True
-        if is_on_disk:
-            return False
-        if text.strip().lower() == self.ref.name.lower():
-            return True
-        on_hub = name_to_pull(text)
-        return on_hub is not None and str(on_hub).lower() == self.ref.hub_name.lower()
-
 
 class Choice(msgspec.Struct, frozen=True):
     """The model that the user chose for a mesh of one node, which serves its ``--model`` for lack of those files.
@@ -90,20 +72,18 @@ class ModelHistory(msgspec.Struct, frozen=True):
         """Return the history with the ledger that the node had before it served a replacement, if it has done so."""
         return self if self.choice is None else msgspec.structs.replace(self, ledger=self.choice.ledger)
 
-    def is_current(self, text: str) -> bool:
-        """Return whether a user's text names the model that the node's mesh serves, as far as the node knows."""
-        known = self.called(text)
-        if known is None:
-            return False
-        return known.ref.digest == (self.ledger.model or self.models[-1].ref).digest
+    def is_current(self, path: Path) -> bool:
+        """Return whether the model that the node's mesh serves was last at a path, as far as the node knows."""
+        known = self.at(absolute_path(str(path)))
+        return bool(known) and known[-1].ref.digest == (self.ledger.model or self.models[-1].ref).digest
 
     def of_digest(self, digest: str) -> KnownModel | None:
         """Return the model with this digest, if it is known."""
         return next((known for known in self.models if known.ref.digest == digest), None)
 
-    def called(self, text: str) -> KnownModel | None:
-        """Return the most recent model that a user's text names; see `KnownModel.is_called`."""
-        return next((known for known in reversed(self.models) if known.is_called(text)), None)
+    def at(self, path: Path | None) -> list[KnownModel]:
+        """Return the models that were served from an `absolute_path`, the most recent last."""
+        return [known for known in self.models if known.path and Path(known.path) == path]
 
     def with_model(self, ref: ModelRef, path: Path | None = None, ollama_name: str = "") -> ModelHistory:
         """Return the history with this model as the most recent one. A path or hub name that was known is kept.

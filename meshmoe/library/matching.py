@@ -1,29 +1,45 @@
-"""The rules by which the name in a request selects a model.
+"""The one function that decides which model a name means, for every command, API and node: `resolve`. It does no I/O.
 
 A model that has exactly the name always wins, wherever it is stored.
 
 Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. A model that Ollama has
 named, or that was created, answers to that name alone. For one from Hugging Face, the owner and the tag may be left
-out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last resort, a name
-is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b`` means ``Qwen3-4B``
-in any format. A recommended name never means another quantization than its own.
+out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. A name without a revision
+means the main branch. As a last resort, a name is read as one from Ollama's library, where ``qwen3:4b`` means
+``Qwen3-4B`` in any format. A recommended name never means another quantization than its own.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from pathlib import Path
+from typing import Literal
 
-from meshmoe.core.errors import RequestError
+from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.library.created import CreatedModel
 from meshmoe.library.recommended import RecommendedModel, full_name, recommended_model
-from meshmoe.model.files.names import LIBRARY_HOST, USUAL, library_name, listed, quantization_of
+from meshmoe.model.files import names as hub
+from meshmoe.model.files.names import LIBRARY_HOST, USUAL, AmbiguousModelError, HubName, listed, quantization_of
 from meshmoe.model.files.ollama import is_registry_off
+
+type Place = Literal[
+    "fetched", "created", "served", "hub cache", "ollama", "lm studio", "bundled", "peers", "mesh", "member", "former"
+]
+"""Where a model is. ``served`` are the user's own files, and ``peers`` are weights that a node has received.
+
+The last three are only names: of a shared model, of another member's model, and of one that was shared earlier.
+"""
 
 DEFAULT_NAME = "default"
 """Means the shared model, or else the one that was last run. So does an empty name."""
 
 NAME_CHARS_MAX = 200
+
+_LIBRARY = f"{LIBRARY_HOST}/"
 
 _HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/", re.IGNORECASE)
 
@@ -45,6 +61,77 @@ _OLLAMA_LIBRARY = {
 _FORMAT = re.compile(r"([-._](gguf|b?f(p?16|32)|i?q\d\w*))+\Z")
 
 
+class Match(IntEnum):
+    """How closely a name matches a model, from the closest on."""
+
+    EXACT = 0
+    FULL = 1
+    """With or without ``:latest``, or by the short name of a recommended model."""
+    ALIAS = 2
+    """By another way to write its tag or revision, or by one of its `Copy.aliases`."""
+    NO_OWNER = 3
+    NO_TAG = 4
+    SIMILAR = 5
+
+
+@dataclass(frozen=True)
+class Copy:
+    """A model in one place, under one name.
+
+    Attributes:
+        place: The kind of place.
+        name: Its full name. For one from a hub, that is a `HubName`.
+        path: What to open: its directory or its first GGUF file. For a created model, that is its source's.
+        directory: The directory with its files.
+        is_complete: Whether its name selects a model of which no file is known to be missing.
+        is_exact: Whether neither the owner nor the tag of its name may be left out.
+        short_name: The recommended model's name with which it was downloaded, if any.
+        aliases: The names of its directory.
+        hub_name: The name under which it was requested from a hub, if it was.
+        origin: The repository and the commit that it came from, if they are known.
+        unsure: Missing files that would change the output if the model has them, which only the hub knows.
+        branches: In Hugging Face's cache, the branches and git tags at that commit. The main branch is empty.
+        is_superseded: In that cache, whether no branch is at its commit while the main branch is at another.
+        ggufs: The GGUF files among which a tag may select, relative to ``directory``.
+        digests: The digests that nodes have computed for the models in ``directory``.
+        pointer: The pointer from a download's name to its directory, if there is one.
+        state: For weights from peers, the state directory of the node that received them.
+        created: The record of a created model.
+        digest: For a name of a shared or former model, that model's digest.
+        precedes_shared: Whether it is Ollama's, and the mesh shares its weights without its Modelfile.
+    """
+
+    place: Place
+    name: str
+    path: Path = Path()
+    directory: Path = Path()
+    is_complete: bool = True
+    is_exact: bool = False
+    short_name: str = ""
+    aliases: tuple[str, ...] = ()
+    hub_name: HubName | None = None
+    origin: HubName | None = None
+    unsure: tuple[str, ...] = ()
+    branches: tuple[str, ...] = ()
+    is_superseded: bool = False
+    ggufs: tuple[str, ...] = ()
+    digests: frozenset[str] = field(default=frozenset(), compare=False)
+    pointer: Path | None = None
+    state: Path | None = None
+    created: CreatedModel | None = None
+    digest: str = ""
+    precedes_shared: bool = False
+
+    @property
+    def listed_name(self) -> str:
+        """The name that the user knows it by. For a model from Ollama's registry, that is Ollama's if it is free."""
+        if not self.name.startswith(_LIBRARY):
+            return self.short_name or self.name
+        tagged = self.name if re.search("[:@]", self.name) else f"{self.name}:latest"
+        short = tagged.removeprefix(_LIBRARY) if self.name.count("/") == 1 else tagged
+        return self.name if recommended_model(short) else short
+
+
 def without_host(name: str) -> str:
     """Remove the hub's host from the start of a name."""
     return _HOST.sub("", name.strip())
@@ -52,23 +139,12 @@ def without_host(name: str) -> str:
 
 def _normalized(name: str) -> str:
     """Return the form in which names are compared."""
-    plain = without_host(name).lower().removesuffix(":latest")
-    return _LIBRARY_PREFIX.sub(f"{LIBRARY_HOST}/", plain)
+    return _LIBRARY_PREFIX.sub(_LIBRARY, without_host(name).lower().removesuffix(":latest"))
 
 
-@lru_cache(maxsize=4096)
-def _forms(name: str, is_exact: bool) -> tuple[str, ...]:
-    """Return the ways to write a model's name, most specific first. One that ``is_exact`` cannot be shortened."""
-    whole = _normalized(name)
-    if whole.startswith(f"{LIBRARY_HOST}/"):
-        return whole, whole.removeprefix(f"{LIBRARY_HOST}/")
-    is_ollamas = is_exact or name.endswith(":latest") or (":" in name and "/" not in name)
-    if is_ollamas and not _HOST.match(name):
-        return (whole,)
-    repository = re.split("[:@]", whole)[0]
-    owner, slash, _ = repository.partition("/")
-    start = len(owner) + 1 if slash else 0
-    return whole, whole[start:], repository, repository[start:], _FORMAT.sub("", repository[start:])
+def exact_form(name: str) -> str:
+    """Return the form in which two names are the same. A file's ``mine`` is not Ollama's ``mine:latest``."""
+    return _normalized(name) if "/" in without_host(name) else name.strip().lower()
 
 
 def is_default(name: str | None) -> bool:
@@ -81,105 +157,171 @@ def is_among(name: str, names: Iterable[str]) -> bool:
     return _normalized(name) in map(_normalized, names)
 
 
-def is_taken(name: str, names: Iterable[str]) -> bool:
-    """Return whether one of ``names`` is exactly a model's name, so that the model cannot be listed beside it.
-
-    A name that only resembles it takes nothing away. Nor does ``mine`` from Ollama's ``mine:latest``.
-    """
-    return any(_exact_name(name) in exact_names(other) for other in names)
-
-
-def _exact_name(name: str) -> str:
-    plain = without_host(name).lower()
-    return _normalized(plain) if "/" in plain else plain
-
-
-@lru_cache(maxsize=4096)
-def exact_names(name: str) -> tuple[str, ...]:
-    """Return the names that a model has in full. One from Ollama's registry also has those that Ollama gives it."""
-    whole = _exact_name(name)
-    if not whole.startswith(f"{LIBRARY_HOST}/"):
-        return (whole,)
-    short = whole.removeprefix(f"{LIBRARY_HOST}/")
-    return (whole, short) if ":" in short else (whole, short, f"{short}:latest")
+def _forms(copy: Copy) -> Iterator[tuple[Match, str]]:
+    """Yield the ways to write a model's name."""
+    whole = _normalized(copy.name)
+    is_pulled = whole.startswith(_LIBRARY)
+    names = [copy.name, copy.listed_name]
+    if copy.created or copy.precedes_shared or (is_pulled and copy.listed_name != copy.name):
+        names.append(_normalized(copy.listed_name).removeprefix(_LIBRARY))
+    yield from ((Match.EXACT, exact_form(name)) for name in names)
+    yield Match.FULL, whole
+    is_ollamas = copy.is_exact or copy.name.endswith(":latest") or (":" in whole and "/" not in whole)
+    if is_pulled or (is_ollamas and not _HOST.match(copy.name)):
+        return
+    yield from ((Match.ALIAS, _normalized(alias)) for alias in copy.aliases)
+    yield Match.NO_OWNER, whole.partition("/")[2]
+    if "@" not in whole:
+        repository = whole.partition(":")[0]
+        short = repository.split("/", 1)[-1]
+        yield from ((Match.NO_TAG, repository), (Match.NO_TAG, short), (Match.SIMILAR, _FORMAT.sub("", short)))
 
 
-class Names(Collection[str]):
-    """The names of some models, indexed by every way to write them. Keep it to match many names."""
+class Names:
+    """Models in falling precedence, indexed by every way to write their names. Keep it to resolve many names."""
 
-    def __init__(self, names: Iterable[str], exact: Collection[str] = ()) -> None:
-        """``exact`` has those that are Ollama's or were created, which ``OWNER/NAME:TAG`` alone does not show."""
-        self._names = dict.fromkeys(names)
-        self._by_form: dict[tuple[int | None, str], list[str]] = {}
-        for name in self._names:
-            for key in (*((None, one) for one in exact_names(name)), *enumerate(_forms(name, name in exact))):
-                self._by_form.setdefault(key, []).append(name)
+    def __init__(self, copies: Iterable[Copy] = ()) -> None:
+        self.copies: list[Copy] = []
+        self.by_form: dict[tuple[Match, str], list[Copy]] = {}
+        for copy in copies:
+            self.add(copy)
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._names
+    def add(self, copy: Copy) -> None:
+        """Add a model. If it is incomplete or its name has an `owner`, only its tag or revision can select it."""
+        self.copies.append(copy)
+        # A node remembers a download under the name of its directory, which must lead to the download's update.
+        is_remembered = copy.place in ("peers", "former") or (copy.place == "served" and bool(copy.digests))
+        is_alias = is_remembered and (Match.ALIAS, _normalized(copy.name)) in self.by_form
+        if copy.is_complete and not is_alias and self.owner(copy.name) is None:
+            for form in set(_forms(copy)):
+                self.by_form.setdefault(form, []).append(copy)
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
-
-    def __len__(self) -> int:
-        return len(self._names)
-
-    def written_as(self, level: int | None, text: str) -> list[str]:
-        """Return the names that have some text as one of their `_forms`, or for None as an exact name."""
-        return self._by_form.get((level, text), [])
-
-    def exactly(self, asked: str) -> list[str]:
-        """Return the names that a text gives in full."""
-        return [*self.written_as(None, _exact_name(asked)), *self.written_as(0, _normalized(asked))]
-
-    def takes(self, name: str) -> bool:
-        """Return whether a name `is_taken` by these."""
-        return bool(self.written_as(None, _exact_name(name)))
+    def owner(self, name: str) -> Copy | None:
+        """Return the model that has taken a name, so that no other can be listed under it."""
+        return next(iter(self.by_form.get((Match.EXACT, exact_form(name)), ())), None)
 
 
-def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool = False) -> tuple[int, str] | None:
-    """Select a model. The closest match wins, and among equally close ones the earliest group.
-
-    ``groups`` has the names of the mesh's model, followed by groups with one name for each model. With
-    ``is_strict``, a name from Ollama's library does not stand for a similar model from Hugging Face.
-
-    Returns:
-        The index of the group and the name in it, or None if no name matches.
+def resolve(
+    asked: str,
+    models: Names | Iterable[Copy],
+    loosest: Match = Match.SIMILAR,
+    among: Callable[[Copy], bool] = lambda _: True,
+) -> Copy | None:
+    """Return the model that a name or a URL means, or None. The closest match wins, and then the earliest place.
 
     Raises:
-        RequestError: Several models of one group match equally well.
+        RequestError: Several models in one place match equally well.
+        AmbiguousModelError: The name fits several files in Hugging Face's cache.
     """
-    whole = _normalized(asked)
-    in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
-    model = recommended_model(whole)
-    indexes = [names if isinstance(names, Names) else Names(names) for names in groups]
-    # Each attempt compares with one of the `_forms`, after the first, which looks for the exact name.
-    attempts = [(None, _exact_name(asked)), (0, whole), (0, _normalized(full_name(whole))), (1, whole)]
-    if model is None or not is_strict:
-        attempts += [(2, whole), (3, whole)]
-    if not is_strict:
-        attempts.append((4, in_ollama))
-    for level, wanted in attempts:
-        for index, names in enumerate(indexes):
-            found = [name for name in names.written_as(level, wanted) if model is None or _may_be(model, name)]
-            if len(found) > 1 and index > 0 and asked not in found:
-                raise RequestError(
-                    f"the name {asked!r} fits several models: use one of {listed(found)}",
-                    param="model",
-                    code="model_ambiguous",
-                )
-            if found:
-                return index, asked if asked in found else found[0]
+    names = models if isinstance(models, Names) else Names(models)
+    model = recommended_model(_normalized(asked))
+    for match, candidates in _candidates(asked, names):
+        if match > loosest:
+            break
+        found = [copy for copy in candidates if among(copy) and (model is None or _may_be(model, copy.name))]
+        rivals = {copy.digest or copy.name: copy.name for copy in found if copy.place == found[0].place}
+        if len(rivals) > 1 and match > Match.ALIAS:
+            what = f"the name {asked!r} fits several models: use one of {listed(rivals.values())}"
+            raise RequestError(what, param="model", code="model_ambiguous")
+        if found:
+            return found[0]
     return None
 
 
+def loosest_for_command(text: str) -> Match:
+    """Return how loosely a command matches a name. One that says what to download never means a similar model."""
+    return Match.NO_OWNER if "/" in full_name(text) else Match.SIMILAR
+
+
+def _candidates(asked: str, names: Names) -> Iterator[tuple[Match, Iterable[Copy]]]:
+    """Yield the models that a name may mean, the closest matches first."""
+
+    def written_as(match: Match, text: str) -> tuple[Match, Iterable[Copy]]:
+        return match, names.by_form.get((match, text), ()) if text else ()
+
+    whole = _normalized(asked)
+    yield written_as(Match.EXACT, exact_form(asked))
+    yield written_as(Match.FULL, whole)
+    yield written_as(Match.FULL, _normalized(full_name(whole)))
+    yield Match.ALIAS, _by_hub_name(full_name(asked), names.copies)
+    yield from (written_as(match, whole) for match in (Match.ALIAS, Match.NO_OWNER, Match.NO_TAG))
+    yield written_as(Match.SIMILAR, _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-")))
+
+
 def _may_be(model: RecommendedModel, name: str) -> bool:
-    """Return False if a name shows that it is not a recommended model: by its quantization, or by its registry."""
-    whole = _normalized(name)
+    """Return False if the quantization in a name shows that it is not a recommended model."""
     own = model.hub_name.partition(":")[2].lower()
-    stated = quantization_of(whole.partition("@")[0].rpartition("/")[2].replace(":", "-")).removesuffix("-gguf")
-    is_same = not stated or stated.removeprefix("ud-") in ([own.removeprefix("ud-")] if own else map(str.lower, USUAL))
-    return is_same and not whole.startswith(f"{LIBRARY_HOST}/")
+    file = _normalized(name).partition("@")[0].rpartition("/")[2].replace(":", "-")
+    stated = quantization_of(file).removesuffix("-gguf").removeprefix("ud-")
+    return not stated or stated in ([own.removeprefix("ud-")] if own else map(str.lower, USUAL))
+
+
+def _by_hub_name(text: str, copies: Iterable[Copy]) -> Iterator[Copy]:
+    """Yield the copy with the tag and the revision of a hub's name, or else those that the hub may have to complete.
+
+    Where Hugging Face's cache lacks files of the main branch, an earlier snapshot stands in.
+    """
+    name = None
+    with suppress(CheckpointError):  # the URL of something else names no model
+        name = hub.parse_hub_name(text)
+    if name is None:
+        return
+    unsure = []
+    for copy in sorted(of_repository(name, copies), key=lambda one: one.is_superseded):
+        is_earlier = copy.is_superseded and not name.revision
+        if (found := _with_tag(copy, name) if is_earlier or _is_revision(copy, name.revision) else None) is None:
+            continue
+        if is_earlier:
+            found = replace(found, name=str(name), unsure=(*found.unsure, "the changes of a newer revision"))
+        if not found.unsure:
+            yield found
+            return
+        unsure.append(found)
+    yield from unsure
+
+
+def of_repository(name: HubName, copies: Iterable[Copy]) -> list[Copy]:
+    """Return all downloads from a name's repository, whatever their tags and revisions, even unfinished ones."""
+    wanted = name.repository.lower()
+    return [
+        one for one in copies if one.place != "peers" and one.hub_name and one.hub_name.repository.lower() == wanted
+    ]
+
+
+def _is_revision(copy: Copy, revision: str) -> bool:
+    assert copy.hub_name is not None
+    if len(revision) >= hub.COMMIT_CHARS_MIN and copy.origin and copy.origin.revision.startswith(revision):
+        return True
+    return revision.lower() in map(str.lower, (copy.hub_name.revision, *copy.branches))
+
+
+def _with_tag(copy: Copy, name: HubName) -> Copy | None:
+    """Match a name's tag. A download with another tag must have that very file, as the hub may have a closer match."""
+    assert copy.hub_name is not None
+    if copy.place == "hub cache" and (name.tag or not copy.is_complete):
+        return _in_snapshot(copy, name)
+    tag = name.tag or (USUAL[0] if copy.place == "lm studio" and copy.hub_name.tag else "")
+    has_file = not name.is_in_library and any(_is_exact(tag, file) for file in copy.ggufs[:1])
+    return copy if copy.is_complete and (has_file or tag.lower() == copy.hub_name.tag.lower()) else None
+
+
+def _is_exact(tag: str, file: str) -> bool:
+    """Return whether a tag names a GGUF file exactly, unlike ``Q4_K_M`` for ``UD-Q4_K_M``."""
+    return bool(tag) and tag.lower() in map(str.lower, (file, hub.stem_of(file), quantization_of(file)))
+
+
+def _in_snapshot(copy: Copy, name: HubName) -> Copy | None:
+    try:
+        file = hub.choose_gguf(name.repository, copy.ggufs, name.tag)[0]
+    except AmbiguousModelError:
+        raise
+    except CheckpointError:
+        return None
+    unsure = tuple(filter(hub.is_mmproj, copy.unsure))
+    if not _is_exact(name.tag, file):
+        unsure += (f"a closer match for {name.tag}",)
+    found = replace(copy, name=str(name), path=copy.directory / file, is_complete=True, unsure=unsure)
+    return found if name.tag else None
 
 
 def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> RequestError:
@@ -188,7 +330,7 @@ def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> Reque
     if not mesh_name:
         known = f"the models are {listed(others)}" if others else "there is no model yet"
     advice = f"download {'another' if mesh_name or others else 'one'} with `meshmoe pull OWNER/NAME`"
-    if library_name(asked) is not None and not is_registry_off():
+    if hub.library_name(asked) is not None and not is_registry_off():
         advice += f", or one of Ollama's library with `meshmoe pull {asked.strip()}`"
     if (model := recommended_model(asked)) is not None:
         advice = f"download it ({model.download}) with `meshmoe pull {model.name}`"

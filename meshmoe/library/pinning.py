@@ -15,12 +15,14 @@ from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 
-from meshmoe.core.errors import MeshmoeError
+import msgspec
+
+from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.files import raise_write_error, sync_directory
 from meshmoe.core.system import system
 from meshmoe.library.created import CreatedModel, FileRecord, created_dir
 from meshmoe.model.files import ownership
-from meshmoe.model.files.local import other_files, weight_files
+from meshmoe.model.files.local import is_store, other_files, weight_files
 from meshmoe.model.files.ollama import projector_of
 from meshmoe.state.paths import USERS, download_dirs
 
@@ -28,24 +30,35 @@ _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 """Matches the names that Ollama and Hugging Face's cache give to large files, which are their digests."""
 
 
-def describe_files(path: Path) -> tuple[FileRecord, ...]:
-    """Describe the files of the model at a path. It reads those whose digests are not known. Raises `OSError`."""
-    return tuple(FileRecord(name, _digest(file, _state(file)), _state(file)) for name, file in _files(path).items())
+def with_files(model: CreatedModel, *moved_to: Path) -> CreatedModel:
+    """Record the files at a model's path, or else at one of ``moved_to``, unless it has them. Raises `RequestError`."""
+    if model.files or not model.path:
+        return model
+    for path in (Path(model.path), *moved_to):
+        if is_store(path):  # it has only some of the experts
+            return msgspec.structs.replace(model, path="")
+        if path.exists() and weight_files(path):
+            try:
+                files = [FileRecord(name, _digest(one, _state(one)), _state(one)) for name, one in _files(path).items()]
+            except OSError as error:
+                raise RequestError(f"{error.filename} cannot be read: {error.strerror}", http_status=409) from None
+            return msgspec.structs.replace(model, path=str(path), files=tuple(files))
+    return model
 
 
-def locate(models_dir: Path, model: CreatedModel, moved_to: Iterable[Path] = ()) -> Path | None:
+def locate(models_dir: Path, model: CreatedModel, *moved_to: Path) -> Path | None:
     """Return where a created model's weights are now, or None if no place has them unchanged.
 
     Its source's files come first, at their old path or one of ``moved_to``, so that the two share one load.
     """
-    if not model.path:
+    if not model.files:
         return None
     sources = [Path(model.path), *moved_to]
-    pins = [_model_in(directory, model) for directory in pins_of(models_dir, model)]
     for path in sources:
         with suppress(OSError):
             if _has_files(path, model, may_read=False) and len(_files(path)) == len(model.files):
                 return path
+    pins = [_model_in(directory, model) for directory in sorted(pins_of(models_dir, [model]))]
     return next((path for path in (*pins, *sources) if _has_files(path, model, may_read=True)), None)
 
 
@@ -57,11 +70,11 @@ def pin(models_dir: Path, model: CreatedModel, path: Path, *, may_copy: bool = F
     Raises:
         MeshmoeError: The copy cannot be written.
     """
-    if any(_has_files(_model_in(one, model), model, may_read=True) for one in pins_of(models_dir, model)):
+    if any(_has_files(_model_in(one, model), model, may_read=True) for one in pins_of(models_dir, [model])):
         return
     tries = [(root, False) for root in pin_roots(models_dir)] + [(pin_roots(models_dir)[-1], True)] * may_copy
     for root, is_copy in tries:
-        directory = root / _pin_name(model)
+        directory = root / pin_name(model)
         partial = root / f".{directory.name}.part"
         try:
             shutil.rmtree(partial, ignore_errors=True)
@@ -78,21 +91,26 @@ def pin(models_dir: Path, model: CreatedModel, path: Path, *, may_copy: bool = F
             shutil.rmtree(partial, ignore_errors=True)
 
 
+def download_roots(models_dir: Path) -> list[Path]:
+    """List the directories that hold downloads: the given one, and last the one in ``storage``."""
+    with suppress(OSError, MeshmoeError):  # the drive of `storage` may be gone while a node runs
+        return [models_dir, *download_dirs()[:-1]]
+    return [models_dir]
+
+
 def pin_roots(models_dir: Path) -> list[Path]:
     """List the directories that hold pinned weights: beside the downloads, and last beside those in ``storage``."""
-    roots = [models_dir]
-    with suppress(OSError, MeshmoeError):  # the drive of `storage` may be gone while a node runs
-        roots += download_dirs()[:-1]
-    return [created_dir(root) / "weights" for root in roots]
+    return [created_dir(root) / "weights" for root in download_roots(models_dir)]
 
 
-def pins_of(models_dir: Path, model: CreatedModel) -> list[Path]:
-    """List the existing directories in which a model's weights are pinned."""
-    directories = [root / _pin_name(model) for root in pin_roots(models_dir)]
-    return [directory for directory in directories if model.files and directory.is_dir()]
+def pins_of(models_dir: Path, models: Iterable[CreatedModel]) -> set[Path]:
+    """Return the existing directories in which the weights of some models are pinned."""
+    names = {pin_name(model) for model in models if model.files}
+    return {root / name for root in pin_roots(models_dir) for name in names if (root / name).is_dir()}
 
 
-def _pin_name(model: CreatedModel) -> str:
+def pin_name(model: CreatedModel) -> str:
+    """Return the name of the directory in which a model's weights are pinned."""
     digest = sha256(repr([(file.name, file.digest) for file in model.files]).encode()).hexdigest()
     source = re.sub(r"[^\w.-]+", "-", model.source.rpartition("/")[2].removesuffix(":latest"))
     return f"{source.strip('.')[:80]}-{digest[:12]}"

@@ -1,4 +1,4 @@
-"""Lists the models on this machine for `meshmoe.library.finding`, and chooses the directory for a download.
+"""Lists the models on this machine for `meshmoe.library.matching`, and chooses the directory for a download.
 
 The places are meshmoe's downloads (in the data directory, in ``storage``, or wherever ``--to`` has put them), Hugging
 Face's cache, Ollama's and LM Studio's stores, and the files that nodes have served or received. A download describes
@@ -17,22 +17,23 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from typing import get_args
 from urllib.parse import quote, unquote
 
 import msgspec
 
 from meshmoe.chat.defaults import Modelfile
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError
+from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.library import hub_cache
-from meshmoe.library.created import find_created, read_created
-from meshmoe.library.finding import DIGEST_CHARS, Copy, find, of_repository
-from meshmoe.library.history import read_history
+from meshmoe.library.created import read_created
+from meshmoe.library.finding import DIGEST_CHARS
+from meshmoe.library.history import KnownModel, ModelHistory, read_history
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
-from meshmoe.library.matching import NAME_CHARS_MAX, best_match
-from meshmoe.library.pinning import locate, pin_roots
+from meshmoe.library.matching import NAME_CHARS_MAX, Copy, Match, Place, loosest_for_command, of_repository, resolve
+from meshmoe.library.pinning import download_roots, locate, pin_roots
 from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
@@ -82,32 +83,35 @@ def own_models_dir() -> Path | None:
 
 
 def list_copies(state: Path | None = None) -> list[Copy]:
-    """List all models on this machine, except those that cannot be read. ``state`` is a further state directory."""
+    """List all models on this machine in falling precedence, if they can be read. ``state`` is a further node's."""
     bundled = bundled_model_dir()
-    states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
-    found = copies_in(own_models_dir(), states, hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
-    created = [Copy("created", one.name, Path(one.path), Path(one.path)) for one in read_created(own_models_dir())]
-    return [Copy("bundled", bundled.name, bundled, bundled), *found, *created]
+    found = copies_in(own_models_dir(), (), hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
+    found.append(Copy("bundled", bundled.name, bundled, bundled))
+    for one in dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None):
+        with suppress(OSError):
+            found += _of_node(one)
+    return found
 
 
 def copies_in(
     models: Path | None,
-    states: Sequence[Path],
-    cached: Sequence[Path],
-    ollama: Sequence[Path],
+    own: Sequence[Copy] = (),
+    cached: Sequence[Path] = (),
+    ollama: Sequence[Path] = (),
     lm_studio: Sequence[Path] = (),
 ) -> list[Copy]:
-    """List the models in some places: downloads, state directories, Hugging Face's cache, Ollama's, LM Studio's."""
-    found = [] if models is None else downloads(models)
-    for one in states:
-        with suppress(OSError):
-            found += _of_node(one)
+    """List the downloads, created models, the user's ``own``, and Hugging Face's, Ollama's and LM Studio's models."""
+    found = [*([] if models is None else downloads(models)), *own]
     for folder in cached:
         with suppress(OSError):
             found += _of_cache(folder)
-    found += [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama).items()]
+    found += [Copy("ollama", name, path, path.parent, is_exact=True) for name, path in ollama_models(ollama).items()]
     for name, path in lm_studio_models(lm_studio).items():
-        found.append(Copy("lm studio", name, path, path if path.is_dir() else path.parent))
+        found.append(Copy("lm studio", name, path, path if path.is_dir() else path.parent, hub_name=_hub_name(name)))
+    paths = {copy.name: copy.path for copy in reversed(found) if copy.is_complete}
+    for one in read_created(models):
+        found.append(Copy("created", one.name, paths.get(one.source, Path(one.path)), is_exact=True, created=one))
+    found.sort(key=lambda copy: get_args(Place.__value__).index(copy.place))
     others = [copy for copy in found if copy.place != "ollama" and copy.is_complete]
     return [replace(copy, is_complete=False) if _hides_another(copy, others) else copy for copy in found]
 
@@ -116,14 +120,18 @@ def _hides_another(copy: Copy, others: Sequence[Copy]) -> bool:
     """Return whether a copy is Ollama's and cannot be served, while its name also stands for a known replacement."""
     if copy.place != "ollama":
         return False
-    replacement = replacement_of(copy.name).lower()
-    repositories = {other.name.partition(":")[0].lower() for other in others}
-    has_another = recommended_model(copy.name) is not None or replacement in repositories
-    return has_another and not can_serve(copy.path)
+    repositories = (other.name.partition(":")[0].lower() for other in others)
+    has_another = recommended_model(copy.name) is not None or replacement_of(copy.name).lower() in repositories
+    return has_another and not _can_serve(copy.path)
 
 
-def can_serve(blob: Path) -> bool:
-    """Return whether the header of one of Ollama's files shows no reason to refuse it."""
+def replacement_for(name: str, path: Path) -> str:
+    """Return the download that is known to replace one of Ollama's models, if that cannot be served."""
+    replacement = replacement_of(name)
+    return replacement if replacement and not _can_serve(path) else ""
+
+
+def _can_serve(blob: Path) -> bool:
     from meshmoe.model.gguf.screening import is_servable  # imports NumPy, which most listings do not need
 
     return is_servable(blob)
@@ -134,9 +142,7 @@ def downloads(models: Path) -> list[Copy]:
 
     Whole models come before those with only some experts, and then those that a pointer leads to come first.
     """
-    roots = [models]
-    with suppress(OSError, MeshmoeError):  # the drive of `storage` may be gone while a node runs
-        roots += download_dirs()[:-1]
+    roots = download_roots(models)
     named: dict[tuple[str, Path], Path | None] = {}
     for name, directory, link in _pointed(roots):
         named.setdefault((name, directory), link)
@@ -186,33 +192,21 @@ def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
     origin = local.origin_of(directory)
     if origin is not None and origin.tag != name.tag and stem_of(origin.tag) != stem_of(name.tag):
         origin = HubName(origin.repository)  # the commit is that of another model in the directory
+    model = recommended_as(str(name))
     return Copy(
         "fetched",
         str(name),
         path or directory,
         directory,
         is_complete=path is not None,
-        aliases=tuple(dict.fromkeys((directory.name, download_name(directory)))),
+        short_name=model.name if model is not None and local.pulled_as(directory) == model.name else "",
+        aliases=(directory.name, download_name(directory)),
+        hub_name=name,
         origin=origin,
         ggufs=tuple(file for file in files if file.lower().endswith(".gguf")),
         digests=frozenset(note.digest for note in notes_in(directory)),
         pointer=pointer,
-        pulled_as=_pulled_as(name, directory),
     )
-
-
-def listed_library_name(name: HubName) -> str:
-    """Return the short name of a model from Ollama's registry. It is empty if it would select a recommended model."""
-    short = short_name_of(name if name.tag or name.revision else replace(name, tag="latest"))
-    return "" if recommended_model(short) else short
-
-
-def _pulled_as(name: HubName, directory: Path) -> str:
-    """Return the short name that a download is listed under, provided that this name selects it."""
-    if name.is_in_library:
-        return listed_library_name(name)
-    model = recommended_as(str(name))
-    return model.name if model is not None and local.pulled_as(directory) == model.name else ""
 
 
 def note_pulled(text: str, directory: Path) -> None:
@@ -222,25 +216,29 @@ def note_pulled(text: str, directory: Path) -> None:
             (directory / local.PULLED_FILE).write_text(model.name, "utf-8")
 
 
+def served_copies(history: ModelHistory) -> list[Copy]:
+    """List the models that a node has served from files which are still there, the most recent first."""
+    found = []
+    for known in filter(KnownModel.has_files, reversed(history.models)):
+        path = Path(known.path)
+        directory = path.parent if path.is_file() else path
+        found.append(Copy("served", known.ref.name, path, directory, digests=frozenset({known.ref.digest})))
+    return found
+
+
 def _of_node(state: Path) -> Iterator[Copy]:
     history = read_history(state)
-    for known in reversed(history.models):
-        if known.has_files():
-            path = Path(known.path)
-            directory = path.parent if path.is_file() else path
-            yield Copy("served", known.ref.name, path, directory, digests=frozenset({known.ref.digest}))
+    yield from served_copies(history)
     for store in stores_of(state):
-        if re.fullmatch("[0-9a-f]{40}", store.name) and not store.is_symlink() and (store / MANIFEST_NAME).is_file():
-            seen = history.of_digest(store.name)
-            aliases = (store.name[:DIGEST_CHARS], *([seen.ref.name] if seen is not None else []))
-            origin = parse_hub_name(seen.ref.hub_name) if seen is not None else None
-            name = name_of_store(store) or aliases[0]
-            yield Copy("peers", name, store, store.resolve(), aliases=aliases, origin=origin, state=state)
-        elif not store.is_symlink() and (origin := local.origin_of(store)) is not None:  # its part of a download
-            origin = HubName(origin.repository, origin.tag)
-            aliases = (store.name[:DIGEST_CHARS],)
-            name = name_of_store(store) or aliases[0]
-            yield Copy("peers", name, store, store.resolve(), False, aliases=aliases, origin=origin, state=state)
+        is_whole = re.fullmatch("[0-9a-f]{40}", store.name) is not None and (store / MANIFEST_NAME).is_file()
+        origin = None if is_whole else local.origin_of(store)  # of this node's part of a download
+        if store.is_symlink() or not (is_whole or origin):
+            continue
+        seen = history.of_digest(store.name)
+        on_hub = HubName(origin.repository, origin.tag) if origin else parse_hub_name(seen.ref.hub_name if seen else "")
+        aliases = (store.name[:DIGEST_CHARS], *([seen.ref.name] if seen is not None else []))
+        name = name_of_store(store) or aliases[0]
+        yield Copy("peers", name, store, store.resolve(), is_whole, aliases=aliases, hub_name=on_hub, state=state)
 
 
 def _of_cache(folder: Path) -> Iterator[Copy]:
@@ -250,27 +248,20 @@ def _of_cache(folder: Path) -> Iterator[Copy]:
         path = None
         with suppress(AmbiguousModelError):  # a tag may select one
             path = hub_cache.model_in_snapshot(snapshot, "", repository)
+        name = HubName(repository, "", min(branches, default=snapshot.name[:12]))
         yield Copy(
             "hub cache",
-            str(HubName(repository, "", min(branches, default=snapshot.name[:12]))),
+            str(name),
             path or snapshot,
             snapshot,
             is_complete=path is not None,
             unsure=hub_cache.unsure_files(snapshot),
+            hub_name=name,
             origin=HubName(repository, "", snapshot.name),
             branches=branches,
             is_superseded=not branches and (folder / "refs/main").is_file(),
             ggufs=tuple(file for file in local.visible_files(snapshot) if file.lower().endswith(".gguf")),
         )
-
-
-def fetched_models(models: Path) -> dict[str, Path]:
-    """Return the complete models that were downloaded, by name, given the directory that `remember` writes to."""
-    found: dict[str, Path] = {}
-    for copy in downloads(models):
-        if copy.place == "fetched" and copy.is_complete:
-            found.setdefault(copy.name, copy.path)
-    return found
 
 
 def stock_for(directory: Path) -> Stock:
@@ -304,15 +295,9 @@ def is_short_name(text: str) -> bool:
     return is_word and not any(os.path.lexists(at_home(part)) for part in (text, text.rpartition(":")[0] or text))
 
 
-def find_named(text: str) -> Copy | None:
-    """Return the model on this machine that a name stands for, or None. Raises as `find`."""
-    return find(text, list_copies())
-
-
-def find_in_ollama(text: str) -> Copy | None:
-    """Return the model that ``ollama list`` shows under exactly this name."""
-    wanted = (text.lower(), f"{text.lower()}:latest")
-    return next((copy for copy in list_copies() if copy.place == "ollama" and copy.name.lower() in wanted), None)
+def find_named(text: str, loosest: Match | None = None) -> Copy | None:
+    """`resolve` a command's argument among the models on this machine."""
+    return resolve(text, list_copies(), loosest_for_command(text) if loosest is None else loosest)
 
 
 def modelfile_named(name: str, weights: Path) -> Modelfile | None:
@@ -323,13 +308,12 @@ def modelfile_named(name: str, weights: Path) -> Modelfile | None:
     """
     if not name or weights.parent.name != "blobs":
         return None
-    names = [one for one, blob in ollama_models([weights.parents[1]]).items() if blob.name == weights.name]
-    match = best_match(name, [(), names])
-    return None if match is None else read_modelfile(match[1], weights)
+    found = resolve(name, copies_in(None, ollama=[weights.parents[1]]), among=lambda one: one.path.name == weights.name)
+    return None if found is None else read_modelfile(found.name, weights)
 
 
 def find_model(named: str) -> Path:
-    """Resolve a model argument to a path: as a path, as ``DIRECTORY:TAG``, or else by `find`.
+    """Resolve a model argument to a path: as a path, as ``DIRECTORY:TAG``, or else as a name.
 
     An unfinished download is returned if there is nothing else, because opening it reports what is missing.
 
@@ -346,12 +330,10 @@ def find_model(named: str) -> Path:
     if name is None and not is_short_name(named):
         return at_home(named)
     copies = list_copies()
-    if (found := find(named, copies)) is not None:
-        if found.place == "created":
-            return _weights_of_created(found.name, copies)
+    if (found := resolve(named, copies, loosest_for_command(named))) is not None:
         if found.is_superseded and found.unsure:
             warn_unsure(found, f"`meshmoe pull {found.name}` updates it")
-        return found.path
+        return _weights_of(found)
     if name is None:
         if (model := recommended_model(named)) is None:
             raise unknown_name(named)
@@ -365,14 +347,19 @@ def find_model(named: str) -> Path:
     )
 
 
-def _weights_of_created(name: str, copies: Sequence[Copy]) -> Path:
-    models = own_models_dir()
-    model = find_created(models, name)
-    if models is not None and model is not None:
-        moved_to = [copy.path for copy in copies if copy.name == model.source and copy.place != "created"]
-        if (path := locate(models, model, moved_to)) is not None:
-            return path
-    raise CheckpointError(f"the weights of {name} are not on this machine: give the model that it was created from")
+def _weights_of(copy: Copy) -> Path:
+    path = copy.path if copy.created is None else locate(data_dir() / MODELS, copy.created, copy.path)
+    if path is None:
+        raise CheckpointError(f"the weights of {copy.name} are not on this machine: give the model that it came from")
+    return path
+
+
+def why_not_shared(name: str, weights: Path) -> str:
+    """Explain why a created model cannot be a mesh's model, which would lack its preset."""
+    return (
+        f"{name} is a created model, whose Modelfile only requests for that name get: give its weights, "
+        f"{system.shell_word(str(weights))}, which those requests then use"
+    )
 
 
 def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
@@ -388,17 +375,13 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
         return None
     copies = list_copies()
     try:
-        found = find(named, copies)
+        found = resolve(named, copies, loosest_for_command(named))
     except AmbiguousModelError:
         if name is None or name.tag or hub_cache.is_offline():
             raise
         return str(name)  # the hub may have the default quantization, which is not among those in the cache
-    if found is not None and found.place == "created" and not unless_unsure:
-        path = system.shell_word(str(_weights_of_created(found.name, copies)))
-        raise CheckpointError(
-            f"{found.name} is a created model, whose Modelfile only requests for that name get: give its weights, "
-            f"{path}, which those requests then use"
-        )
+    if found is not None and found.created and not unless_unsure:
+        raise CheckpointError(why_not_shared(found.name, _weights_of(found)))
     if found is None and name is None and (recommended_model(named) or not hub_cache.is_offline()):
         name = name_to_pull(named)
     if found is not None and found.unsure and not unless_unsure:
@@ -424,7 +407,7 @@ def warn_unsure(copy: Copy, why: object) -> None:
 
 
 def unknown_name(text: str, elsewhere: str = "") -> CheckpointError:
-    """Build the error for a short name that `find` does not know. ``elsewhere`` says where else it is missing."""
+    """Build the error for a short name that no model has. ``elsewhere`` says where else it is missing."""
     from meshmoe.library.choosing import what_fits  # too slow to import for a name that is known
 
     names = {copy.name for copy in list_copies() if copy.is_complete}

@@ -24,7 +24,8 @@ from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
 from meshmoe.library.creating import delete_created, keep_weights
 from meshmoe.library.dependents import notes_of, what_depends_on
-from meshmoe.library.finding import DIGEST_CHARS, Copy, removable
+from meshmoe.library.finding import DIGEST_CHARS, removable
+from meshmoe.library.matching import Copy
 from meshmoe.library.places import Note, list_copies, own_models_dir, own_pointer
 from meshmoe.model.files import local, ownership
 from meshmoe.model.store.unit_names import (
@@ -49,7 +50,7 @@ class Removed(msgspec.Struct, frozen=True):
     """A folder from which weights were deleted.
 
     Attributes:
-        kind: ``fetched``, ``peers`` or ``packed``, as in `meshmoe.library.inventory.Folder`.
+        kind: ``fetched``, ``peers`` or ``packed``, as in `meshmoe.library.inventory.FolderKind`.
         path: The folder. It still exists if it has other files.
         size_bytes: The disk space that has become free.
         kept: The names of the model's files that stay, because they are the user's or have been changed.
@@ -138,11 +139,10 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     return removed + _remove_caches(notes)
 
 
-def remove_created(models_dir: Path | None, name: str) -> bool:
-    """Delete a created model, and whatever only it needed. Returns False if there is none. Raises `MeshmoeError`."""
-    notes = delete_created(models_dir, name)
-    _remove_caches(notes or [])
-    return notes is not None
+def remove_created(models_dir: Path | None, name: str) -> None:
+    """Delete the created model with a full name, and whatever only it needed. Raises `MeshmoeError`."""
+    if models_dir is not None:
+        _remove_caches(delete_created(models_dir, name))
 
 
 def _remove_caches(notes: list[Note]) -> list[Removed]:

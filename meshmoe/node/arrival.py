@@ -16,9 +16,9 @@ from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
-from meshmoe.library.finding import DIGEST_CHARS, find, paths_of
+from meshmoe.library.finding import DIGEST_CHARS, paths_of
 from meshmoe.library.history import Choice, log_following, log_using_peers
-from meshmoe.library.places import list_copies, modelfile_named
+from meshmoe.library.places import find_named, list_copies, modelfile_named
 from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.switching.machine import ModelChosen
 from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
@@ -185,7 +185,7 @@ class Arrival:
             asked = await trio.to_thread.run_sync(self._asked)
             return await open_model(settings.model, settings.cache_dir, progress, settings, asked=asked)
         except CheckpointError as error:
-            is_current = self._switcher.history.is_current(str(settings.model))
+            is_current = self._switcher.history.is_current(settings.model)
             if not is_current or not await trio.to_thread.run_sync(is_returning, settings):
                 raise
             log_using_peers(error)
@@ -204,7 +204,7 @@ class Arrival:
         if not (self._has_company and self.is_member and known) or any(one.ollama_name for one in known):
             return settings.model_asked
         modelfile = modelfile_named(settings.model_asked, settings.model)
-        if modelfile is not None and history.is_current(str(settings.model)):
+        if modelfile is not None and history.is_current(settings.model):
             raise JoinError(
                 f"this node's mesh serves the weights of {modelfile.name} without its Modelfile: start without "
                 f"--model, and add it with `meshmoe model use {modelfile.name}`"
@@ -213,7 +213,10 @@ class Arrival:
 
     async def _open_last_run(self, progress: Progress) -> ModelSource | None:
         """Open the model that was run last while the node shared none, if it is still usable."""
-        if (entry := await trio.to_thread.run_sync(last_run, self._settings)) is not None:
+        if (entry := await trio.to_thread.run_sync(last_run, self._settings)) is None:
+            return None
+        self.may_lack_model = entry.created is not None  # shared, its weights would be the default without its preset
+        if entry.created is None:
             with suppress(CheckpointError):
                 return await open_model(entry.path, self._settings.cache_dir, progress, asked=entry.name)
         return None
@@ -379,7 +382,7 @@ class Arrival:
         if not welcome.model_origin or await trio.to_thread.run_sync(lambda: store().exists()):
             return None
         with suppress(MeshmoeError, OSError):
-            copy = find(welcome.model_origin, await trio.to_thread.run_sync(list_copies))
+            copy = await trio.to_thread.run_sync(find_named, welcome.model_origin)
             if copy is not None and not await trio.to_thread.run_sync(is_store, copy.path):
                 source = await open_model(copy.path, self._settings.cache_dir, lambda *_: None)
                 return source if source.has_encoder(welcome.encoder_digest) else None

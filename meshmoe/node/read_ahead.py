@@ -17,7 +17,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import PACKED
 from meshmoe.core.resources import memory
 from meshmoe.core.system import system
-from meshmoe.library.history import read_history
+from meshmoe.library.history import absolute_path, read_history
 from meshmoe.mesh.custody.records import decode_state
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME, expert_files
@@ -53,8 +53,8 @@ def _weight_files(settings: NodeSettings) -> list[Path]:
     """List the files that a node will read: the packed weights of an earlier run, or else the model's own files."""
     history = read_history(settings.state_dir)
     if settings.model is not None:
-        known = history.called(str(settings.model))
-        return (_packed_files(settings, known.ref.digest) if known else []) or _files_of(settings.model)
+        served = history.at(absolute_path(str(settings.model)))
+        return (_packed_files(settings, served[-1].ref.digest) if served else []) or _files_of(settings.model)
     digest = decode_state((settings.state_dir / CUSTODY_FILE).read_bytes()).model_digest
     known = history.of_digest(digest)
     model = Path(known.path) if known is not None and known.path else store_for(settings.state_dir, digest)

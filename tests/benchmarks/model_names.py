@@ -76,7 +76,7 @@ async def measure(directory, count):
                 began_s = time.thread_time()
                 for _ in range(ROUNDS):
                     with suppress(*([RequestError] if name == "nothing" else [])):
-                        registry.resolve(name)
+                        registry.select_listed(name)
                 times_s[what] = (time.thread_time() - began_s) / ROUNDS
         nursery.cancel_scope.cancel()
     return len(registry.status()), times_s

@@ -14,7 +14,8 @@ from playwright.sync_api import expect
 
 from meshmoe.api.admin import choices
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.library.inventory import StoredModel
+from meshmoe.library import inventory
+from meshmoe.library.matching import Copy, Names
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.node.local.directory import ModelDirectory
@@ -62,17 +63,19 @@ def test_a_capacity_in_percent_neither_adds_memory_nor_takes_it_away(url, opened
 def table(url, opened, service, monkeypatch):
     """The page of a node that may change models, with its ``status`` and its ``stored`` models for a test to set."""
 
-    async def stored_models(*_):
-        return list(stored)
+    async def listed(_choices, _request, status):
+        return inventory.list_models(status, stored)
 
     async def shareable(*_):
-        return {one.full_name: None for one in stored if one.place == "fetched" and not one.is_interrupted}
+        return Names(Copy("served", one.name) for one in stored if one.place == "fetched" and one.is_complete)
 
     stored = []
     status = service.status()
     service.status = lambda: status
     monkeypatch.setattr(choices, "may_change_models", lambda _: True)
-    monkeypatch.setattr(choices.ModelChoices, "stored", stored_models)
+    monkeypatch.setattr(choices.ModelChoices, "listed", listed)
+    monkeypatch.setattr(inventory, "directory_bytes", lambda *_: 1 << 20)
+    monkeypatch.setattr(inventory, "is_unfinished", lambda _: True)
     monkeypatch.setattr(ModelDirectory, "shareable", shareable)
     page = opened(url)
     page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
@@ -80,7 +83,7 @@ def table(url, opened, service, monkeypatch):
 
 
 def files(name, place="fetched", **fields):
-    return StoredModel(name, name, place, f"/models/{name}", 1 << 20, **fields)
+    return Copy(place, name, Path(place, name), Path(place, name), **fields)
 
 
 def shared(name, *, is_current):
@@ -179,7 +182,7 @@ def test_each_model_has_one_card_with_its_state_and_its_actions(table):
     status.shared_models[1].aliases = ["org/night"]
     status.shared_models.append(shared("large", is_current=False))
     status.peers[2] = replace(status.peers[2], state="dead", last_seen_s=1, turn_needs={"large": "memory"})
-    table.stored += [files("org/here", packed_bytes=1 << 20), files("org/half", is_interrupted=True)]
+    table.stored += [files("org/here"), files("org/here", "peers"), files("org/half", is_complete=False)]
     table.stored += [files("earlier", "peers"), files("org/night")]
     page.route("**/api/generate", generate)
     page.get_by_role("link", name="Models").click()

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-from pathlib import Path
 
 import httpx2
 import pytest
@@ -13,8 +12,8 @@ from hypothesis import strategies as st
 from meshmoe.chat.formats.modelfile import modelfile_in, sampling_of, stops_of
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.errors import RequestError
-from meshmoe.library.finding import Copy, find, removable
-from meshmoe.library.matching import best_match
+from meshmoe.library.finding import removable
+from meshmoe.library.matching import Copy, loosest_for_command, resolve
 from meshmoe.library.places import keep_as_revision, place_for
 from meshmoe.library.recommended import RECOMMENDED, full_name
 from meshmoe.model.checkpoint import Checkpoint
@@ -189,11 +188,9 @@ NEIGHBORS = [
 @example("qwen3.5:4b", {"unsloth/Qwen3.5-4B-GGUF:Q2_K"})
 def test_a_recommended_name_means_one_model_whatever_else_is_downloaded(name, downloaded):
     expected = full_name(name) if full_name(name) in downloaded else None
-    copies = [Copy("fetched", str(parse_hub_name(one)), Path(one), Path(one)) for one in sorted(downloaded)]
-    found = find(name, copies)
-    assert (found and found.name) == expected
-    match = best_match(name, [[], sorted(downloaded)])
-    assert (match and match[1]) == expected
+    copies = [Copy("fetched", str(one), hub_name=one) for one in map(parse_hub_name, sorted(downloaded))]
+    for found in (resolve(name, copies, loosest_for_command(name)), resolve(name, copies)):
+        assert (found and found.name) == expected
     if expected is None:
         with pytest.raises(RequestError, match="no model named"):
             removable(name, None, copies)

@@ -12,7 +12,7 @@ from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli import join
 from meshmoe.core.config import parse_settings
 from meshmoe.core.files import cache_dir, default_socket_path, forget_settings
-from meshmoe.library.places import fetched_models, find_model, place_for, remember
+from meshmoe.library.places import downloads, find_model, place_for, remember
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.local import RECORD_FILE
 from meshmoe.state.paths import data_dir, state_dir, store_for
@@ -152,7 +152,7 @@ def test_storage_takes_new_files_and_old_ones_stay_usable(invoke, tmp_path):
     assert (find_model("Org/Old"), store_for(state_dir("a"), "01")) == (old, old_store)
 
     shutil.move(data_dir() / "models", drive / "meshmoe")
-    assert fetched_models(data_dir() / "models") == {"Org/Old": drive / "meshmoe/models/Old"}
+    assert {one.name: one.path for one in downloads(data_dir() / "models")} == {"Org/Old": drive / "meshmoe/models/Old"}
     assert find_model("Org/Old") == drive / "meshmoe/models/Old"
 
     shutil.rmtree(drive.parent)

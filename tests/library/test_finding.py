@@ -4,10 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.library.finding import Copy, Flags, choose_model, find, paths_of
+from meshmoe.core.errors import RequestError
+from meshmoe.library.finding import Flags, choose_model, paths_of, removable
 from meshmoe.library.history import KnownModel, ModelHistory
+from meshmoe.library.matching import Copy, loosest_for_command, resolve
 from meshmoe.mesh.switching.records import ModelRef
-from meshmoe.model.files.names import HubName
+from meshmoe.model.files.names import HubName, parse_hub_name
 
 DIGEST = "ab" * 20
 COMMIT = "cd" * 20
@@ -19,7 +21,12 @@ def known(path: str) -> KnownModel:
 
 def download(name: str, path: str, **fields) -> Copy:
     origin = HubName(name.partition(":")[0], "", COMMIT)
-    return Copy("fetched", name, Path(path), Path(path), origin=origin, digests=frozenset({DIGEST}), **fields)
+    fields |= {"hub_name": parse_hub_name(name), "origin": origin, "digests": frozenset({DIGEST})}
+    return Copy("fetched", name, Path(path), Path(path), **fields)
+
+
+def find(text: str, copies: list[Copy]) -> Copy | None:
+    return resolve(text, copies, loosest_for_command(text))
 
 
 def test_a_model_flag_with_the_old_path_finds_the_moved_download() -> None:
@@ -36,6 +43,15 @@ def test_ollamas_model_is_found_by_its_name_beside_similar_downloads(text: str, 
     assert find(text, [*similar, ollamas]) == ollamas
     pulled = download(f"ollama.com/{text}", "/c")
     assert find(text, [*similar, pulled, ollamas]) == pulled
+    with pytest.raises(RequestError, match="no model named"):
+        removable(text, None, [*similar, ollamas])
+
+
+@pytest.mark.parametrize("place", ["served", "peers", "former"])
+def test_the_name_of_a_downloads_directory_means_its_update(place) -> None:
+    earlier = Copy(place, "m", Path("/m"), digests=frozenset({DIGEST}))
+    update = download("org/m", "/m+2", aliases=("m+2", "m"))
+    assert (find("m", [update, earlier]), find("m", [earlier])) == (update, earlier)
 
 
 def test_a_directory_that_has_received_another_model_is_not_the_old_one() -> None:

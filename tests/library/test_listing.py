@@ -3,16 +3,21 @@
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.library.inventory import StoredModel
-from meshmoe.library.listing import list_models
+from meshmoe.library.inventory import list_models
+from meshmoe.library.matching import Copy
 from meshmoe.status.schema import LocalModelStatus, SharedModelStatus
 from tests.api.scripted import ScriptedService
 
-DOWNLOAD = StoredModel("acme/pumps", "acme/pumps", "fetched", "/models/pumps", 100, packed_bytes=50)
 COPY = LocalModelStatus(name="acme/pumps", node="far", kind="generate", size_bytes=100, modified_s=0, stamp="")
 SHARED = SharedModelStatus(
     name="pumps", digest="1", size_bytes=90, is_current=False, is_default=False, aliases=[COPY.name]
 )
+
+
+def download(directory, *, is_complete=True):
+    (directory / "pumps").mkdir()
+    (directory / "pumps" / ("pumps.gguf" if is_complete else "pumps.gguf.part")).write_bytes(bytes(150))
+    return Copy("fetched", "acme/pumps", directory / "pumps", directory / "pumps", is_complete)
 
 
 def status_with(*shared, absent=None, **fields):
@@ -41,8 +46,8 @@ REFUSING = replace(ScriptedService().status().serving, ready=False)
         (status_with(SHARED, absent={"turn_needs": {"pumps": "files"}}), "unavailable", ["attic"]),
     ],
 )
-def test_a_download_has_one_row_in_every_state(status, state, needs):
-    (row,) = list_models(status, [DOWNLOAD])
+def test_a_download_has_one_row_in_every_state(status, state, needs, tmp_path):
+    (row,) = list_models(status, [download(tmp_path)])
     assert (row.state, row.needs, row.disk_bytes) == (state, needs, 150)
 
 
@@ -51,7 +56,8 @@ def test_a_model_that_only_an_absent_member_has_names_that_member():
     assert (row.state, row.place, row.is_offered) == ("unavailable", "on attic", False)
 
 
-@pytest.mark.parametrize("stored", [[], [replace(DOWNLOAD, is_interrupted=True)], [DOWNLOAD]])
-def test_a_download_has_one_row_from_its_start(stored):
+@pytest.mark.parametrize("is_complete", [None, False, True])
+def test_a_download_has_one_row_from_its_start(is_complete, tmp_path):
+    stored = [] if is_complete is None else [download(tmp_path, is_complete=is_complete)]
     (row,) = list_models(None, stored, downloading=["acme/pumps"])
     assert row.state == "downloading"

@@ -12,7 +12,7 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.library.offers import Offer
-from meshmoe.library.places import fetched_models
+from meshmoe.library.places import downloads
 from meshmoe.model.files import local
 from meshmoe.model.files.ollama import modelfile_beside
 from meshmoe.node.local.copying import FileRequest, ask_member
@@ -23,6 +23,10 @@ from tests.node.local.support import client_of, complete, in_trio, install, toke
 from tests.node.support import open_test_mesh
 
 NO_HUB = {"HF_HUB_OFFLINE": "1", "MESHMOE_OLLAMA_REGISTRY": "off"}
+
+
+def fetched_models(models):
+    return {copy.name: copy.path for copy in downloads(models) if copy.is_complete}
 
 
 def models_of(machine):

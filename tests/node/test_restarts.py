@@ -163,7 +163,7 @@ def test_a_split_gguf_model_keeps_the_names_of_its_links(tiny, tmp_path):
     for number, part in enumerate(parts):
         part.symlink_to(part.rename(blobs / str(number)))
     history = ModelHistory().with_model(ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1), parts[0])
-    assert history.called(str(parts[0])).path == str(parts[0])
+    assert history.at(parts[0])
     (entry,) = Catalog(None, [parts[0]]).scan().values()
     assert (entry.path, entry.weights.size_bytes) == (parts[0], sum(part.stat().st_size for part in parts))
 

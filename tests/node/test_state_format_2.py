@@ -22,7 +22,7 @@ def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path)
     history, custody = read_history(tmp_path / "a"), CustodyFile(tmp_path / "a")
     switch = history.ledger.decided
     assert (switch.previous.name, switch.model.name, switch.by, switch.stage) == ("edge-12m", "t-qwen3", "a", "held")
-    assert history.called("edge-12m").ref.name == bundled_model_dir().name
+    assert bundled_model_dir().name in [known.ref.name for known in history.models]
     assert custody.state.model_digest == switch.model.digest
     custody.turn_to(switch.previous.digest)
     assert custody.state_for(switch.previous.digest, "a").claims()

@@ -6,7 +6,7 @@ pass. Nothing here contacts a hub.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 import msgspec
 import trio
@@ -18,19 +18,21 @@ from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
-from meshmoe.library.inventory import StoredModel, stored_models
-from meshmoe.library.listing import ModelRow, list_models
-from meshmoe.library.matching import NAME_CHARS_MAX, best_match, is_among
+from meshmoe.library.inventory import ModelRow, list_models
+from meshmoe.library.matching import NAME_CHARS_MAX, Copy, Match, Names, is_among, resolve
 from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
-from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
+from meshmoe.library.places import list_copies
+from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as, recommended_model
 from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
-from meshmoe.node.local.catalog import Weights
+from meshmoe.node.local.catalog import has_files
 from meshmoe.node.local.download import pullable_name
 from meshmoe.status.schema import NodeStatus
 
 _OUTLINES_MAX = 256
 _NAMED_MAX = 16
+
+_UNLISTED = ("bundled", "packed", "leftover")
 
 _OURS = ("fetched", "created", "peers")
 """The places from which ``/api/delete`` deletes."""
@@ -85,17 +87,19 @@ class ModelChoices:
     """Lists the models on a node's machine, and caches what their headers say."""
 
     def __init__(self) -> None:
-        self._outlines: dict[tuple[Weights, tuple[str, str]], ModelOutline] = {}
+        self._outlines: dict[tuple[Copy, tuple[str, str]], ModelOutline] = {}
         self._scanning = trio.CapacityLimiter(1)
         self._estimating = trio.CapacityLimiter(1)
 
-    async def stored(self, request: Request) -> list[StoredModel]:
-        """List all that this machine has of models, as ``meshmoe list`` does."""
-        if registry_of(request).host is None:
-            return []
-        return await trio.to_thread.run_sync(stored_models, limiter=self._scanning, abandon_on_cancel=True)
+    async def listed(self, request: Request, status: NodeStatus) -> list[ModelRow]:
+        """List all models, as ``meshmoe list`` does."""
+        downloading = list(request.app.state.downloads.values())
+        search = list if registry_of(request).host is None else list_copies
+        return await trio.to_thread.run_sync(
+            lambda: list_models(status, search(), downloading), limiter=self._scanning, abandon_on_cancel=True
+        )
 
-    async def estimate(self, request: Request, model: Weights | RecommendedModel, status: NodeStatus) -> ModelEstimate:
+    async def estimate(self, request: Request, model: Copy | RecommendedModel, status: NodeStatus) -> ModelEstimate:
         """Estimate how a model would do on the mesh. Raises `MeshmoeError` if it is damaged or not supported."""
 
         def work() -> ModelEstimate:
@@ -134,13 +138,11 @@ def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
 async def list_choices(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/models?name=``. ``may_change`` says whether this client may download and share models."""
     choices: ModelChoices = request.app.state.choices
-    await registry_of(request).refresh()
-    stored = await choices.stored(request)
     shareable = await registry_of(request).shareable()
     status: NodeStatus = request.app.state.service.status()
-    listed = list_models(status, stored, request.app.state.downloads.values())
-    rows = [_choice(row, shareable) for row in listed if row.is_offered or row.place not in ("bundled", "packed")]
-    if status.switch is not None and (target := _row_of(status.switch.model, rows)) is not None:
+    listed = await choices.listed(request, status)
+    rows = [_choice(row, shareable) for row in listed if row.is_offered or row.place not in _UNLISTED]
+    if status.switch is not None and (target := _resolved(status.switch.model, rows)) is not None:
         target.is_switch_target = True
     for model in RECOMMENDED:
         if not any(_is_recommended(model, row) for row in rows):
@@ -148,18 +150,19 @@ async def list_choices(request: Request) -> JsonResponse:
             rows.append(_choice(ModelRow(model.name, model.hub_name, "recommended", "", size_bytes, state="missing")))
     for name in request.query_params.getlist("name")[:_NAMED_MAX]:
         on_hub = str(pullable_name(name) or name[:NAME_CHARS_MAX])
-        if (row := _row_of(on_hub, rows)) is None:
+        if (row := _resolved(on_hub, rows)) is None:
             row = _choice(ModelRow(name[:NAME_CHARS_MAX], on_hub, "named", "", 0, state="missing"))
             rows.append(row)
         row.asked_as.append(name)
     return JsonResponse({"catalog": rows, "may_change": may_change_models(request)})
 
 
-def _choice(row: ModelRow, shareable: Collection[str] = ()) -> ModelChoice:
+def _choice(row: ModelRow, shareable: Names | None = None) -> ModelChoice:
     model = next((one for one in RECOMMENDED if _is_recommended(one, row)), None)
     if model is not None and row.is_interrupted:  # A download stores its short name only when it is complete.
         row = msgspec.structs.replace(row, name=model.name)
-    is_here = row.full_name in shareable and row.shared is None and not row.is_interrupted
+    files = None if shareable is None else shareable.owner(row.full_name)
+    is_here = files is not None and has_files(files) and row.shared is None and not row.is_interrupted
     is_open = row.shared is not None and row.shared.is_current and row.state in ("loaded", "asleep")
     return ModelChoice(
         **msgspec.structs.asdict(row),
@@ -171,21 +174,18 @@ def _choice(row: ModelRow, shareable: Collection[str] = ()) -> ModelChoice:
     )
 
 
-def _names_of(row: ModelRow) -> list[str]:
-    return [row.name, row.full_name, *(row.shared.aliases if row.shared is not None else ())]
-
-
 def _is_recommended(model: RecommendedModel, row: ModelRow) -> bool:
-    return any(is_among(name, _names_of(row)) for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}"))
+    return any(is_among(name, row.names) for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}"))
 
 
-def _row_of(name: str, rows: Sequence[ModelChoice]) -> ModelChoice | None:
-    """Return the row that a name selects. A missing model has only its exact names."""
-    if (exact := next((row for row in rows if is_among(name, _names_of(row))), None)) is not None:
-        return exact
-    present = [row for row in rows if row.state != "missing"]
-    found = best_match(name, [[row.full_name] for row in present], is_strict=True)
-    return None if found is None else present[found[0]]
+def _resolved(name: str, rows: list[ModelChoice]) -> ModelChoice | None:
+    """`resolve` a name among some rows. A missing model has only its full names."""
+    by_name = {one: row for row in reversed(rows) for one in row.names}
+    copies = [Copy("served", one, is_exact=row.state == "missing") for one, row in by_name.items()]
+    with suppress(RequestError):  # it fits several
+        if (found := resolve(name, copies, Match.NO_TAG)) is not None:
+            return by_name[found.name]
+    return None
 
 
 async def one_choice(request: Request) -> JsonResponse:
@@ -195,9 +195,8 @@ async def one_choice(request: Request) -> JsonResponse:
     status: NodeStatus = request.app.state.feed.status()
     if status.model is not None and name == status.model.name:
         return JsonResponse(_of_served(status, status.model.context_tokens))
-    await registry_of(request).refresh()
-    shareable = await registry_of(request).shareable()
-    model = shareable.get(name) or next((one for one in RECOMMENDED if name in (one.name, one.hub_name)), None)
+    found = resolve(name, await registry_of(request).shareable(), Match.FULL, among=has_files)
+    model = found or recommended_model(name) or recommended_as(name)
     if model is None:
         what = f"the model {name[:NAME_CHARS_MAX]!r} is neither on this machine nor recommended"
         raise RequestError(what, code="model_not_found", http_status=404)

@@ -43,8 +43,9 @@ from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, Re
 from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
-from meshmoe.library.listing import ModelRow
-from meshmoe.library.matching import Names
+from meshmoe.library.inventory import ModelRow
+from meshmoe.library.matching import Copy, Match, loosest_for_command, resolve
+from meshmoe.library.places import why_not_shared
 from meshmoe.library.recommended import require_hub_name
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
@@ -274,6 +275,7 @@ async def forget(request: Request) -> JsonResponse:
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of a listed or earlier model.
 
+    A created model is refused, because the mesh would lack its Modelfile.
     With ``download``, the name is one on the hub, and each node downloads its part of the model.
     Beside a path, ``asked`` is the user's name for it, which chooses the Modelfile of a file in Ollama's store.
     With ``may_sleep``, the model sleeps when it is idle. Otherwise it stays loaded.
@@ -316,24 +318,13 @@ async def mesh_model(request: Request) -> ASGIApp:
         )
     switcher = service.switcher
     wanted: Path | ModelRef | str = Path(body.path)
+    asked = body.asked
     if body.name and body.download:
         wanted = require_hub_name(body.name)
     elif body.name:
-        await registry_of(request).refresh()
-        files = await registry_of(request).shareable()
-        if body.name in files:
-            wanted = files[body.name].path
-        elif (known := await trio.to_thread.run_sync(switcher.history.called, body.name)) is not None:
-            wanted = known.ref
-        elif names := Names(files).exactly(body.name):
-            wanted = files[names[0]].path
-        elif holders := registry_of(request).holders_of(body.name):
-            what = (
-                f"{body.name} is on {holders[0]}: run `meshmoe model use NAME` there, or first `meshmoe pull NAME` here"
-            )
-            raise RequestError(what, code="model_on_peer", http_status=409)
-        else:
-            raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
+        wanted, asked = await _model_to_share(request, body.name)
+    elif asked:
+        _require_uncreated(resolve(asked, await registry_of(request).shareable(), Match.FULL))
 
     async def switch(scope: Scope, receive: Receive, send: Send) -> None:
         pieces = StreamedResponse(send, b"application/x-ndjson")
@@ -348,9 +339,7 @@ async def mesh_model(request: Request) -> ASGIApp:
         try:
             async with watching(request), trio.open_nursery() as nursery:
                 nursery.start_soon(report)
-                name, switched = await switcher.use(
-                    wanted, forced=body.force, may_sleep=body.may_sleep, asked=body.asked or body.name
-                )
+                name, switched = await switcher.use(wanted, forced=body.force, may_sleep=body.may_sleep, asked=asked)
                 nursery.cancel_scope.cancel()
             await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
         except Exception as group:
@@ -359,6 +348,25 @@ async def mesh_model(request: Request) -> ASGIApp:
             await pieces.send(encode_line(error_answer(cause(group))) + b"\n", more=False)
 
     return switch
+
+
+async def _model_to_share(request: Request, name: str) -> tuple[Path | ModelRef, str]:
+    """Return what `SwitchDriver.use` needs for a name, and the full name. Raises `RequestError`."""
+    found = resolve(name, await registry_of(request).shareable(), loosest_for_command(name))
+    if found is None:
+        raise RequestError(f"this mesh has not served a model named {name!r}", http_status=404)
+    _require_uncreated(found)
+    if found.place == "member":
+        node = next((one.node for one in registry_of(request).status() if one.name == found.name), "another node")
+        what = f"{name} is on {node}: run `meshmoe model use NAME` there, or first `meshmoe pull NAME` here"
+        raise RequestError(what, code="model_on_peer", http_status=409)
+    known = request.app.state.service.switcher.history.of_digest(found.digest)
+    return found.path if known is None else known.ref, found.name
+
+
+def _require_uncreated(found: Copy | None) -> None:
+    if found is not None and found.created is not None:
+        raise RequestError(why_not_shared(found.name, found.path), http_status=409)
 
 
 def _keeper(request: Request) -> AdmissionDriver:

@@ -27,7 +27,7 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
-from meshmoe.library.matching import best_match, is_default, not_found
+from meshmoe.library.matching import Copy, is_default, not_found, resolve
 from meshmoe.node.served_model import ServedModel
 
 
@@ -62,7 +62,8 @@ def require_model(service: ServedModel, name: str | None) -> None:
     """
     if not service.model_name:
         service.require_ready()
-    if name and not is_default(name) and best_match(name, [(service.model_name, *service.model_aliases)]) is None:
+    names = [Copy("mesh", one, digest=service.model_name) for one in (service.model_name, *service.model_aliases)]
+    if name and not is_default(name) and resolve(name, names) is None:
         raise not_found(name, service.model_name)
 
 

@@ -18,8 +18,7 @@ from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
-from meshmoe.library.created import find_created
-from meshmoe.library.places import find_named, own_models_dir
+from meshmoe.library.places import find_model, find_named
 
 
 class Place(msgspec.Struct):
@@ -39,7 +38,7 @@ def files_of(name: str) -> Path | None:
     if os.path.lexists(at_home(name)):
         return MODEL.convert(at_home(name), None, None).absolute()
     found = find_named(name)
-    return found.path.absolute() if found is not None and found.is_complete and found.place != "peers" else None
+    return found.path.absolute() if found is not None and found.place not in ("peers", "created") else None
 
 
 def ask_place(socket_path: Path, model: str | Path, *, download: bool = False) -> Place | None:
@@ -75,6 +74,7 @@ def place_model(socket_path: Path, model: str | Path, *, is_agreed: bool = False
         return found.model
     if not (is_agreed or (can_ask() and click.confirm(f"{found.text}. Switch the mesh to it?", err=True))):
         raise ConfigError(f"{found.text}: `meshmoe model use {system.shell_word(str(model))}` switches to it")
-    shared = switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)
-    # The mesh shares only the weights of a created model. Its Modelfile comes with its own name.
-    return shared if find_created(own_models_dir(), found.model) is None else found.model
+    if (named := find_named(found.model)) is not None and named.created is not None:
+        switch_on_demand(socket_path, find_model(named.name))  # Its Modelfile comes with its own name.
+        return found.model
+    return switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)

@@ -26,7 +26,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.files import at_home, decode_text
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
-from meshmoe.library.places import find_in_ollama, needs_download
+from meshmoe.library.places import find_named, needs_download
 from meshmoe.status.schema import NodeStatus
 
 _TEXT_BYTES_MAX = 2 << 20
@@ -188,8 +188,8 @@ def _files_of(name: str, client: NodeClient | None) -> str:
 
 def _argument(name: str, path: Path) -> str:
     """Return a path, which needs no look-up on a hub, except where only the name selects Ollama's Modelfile."""
-    copy = None if at_home(name).exists() else find_in_ollama(name)
-    return name if copy is not None and copy.path == path else str(path.absolute())
+    copy = None if at_home(name).exists() else find_named(name)
+    return name if copy is not None and copy.place == "ollama" else str(path.absolute())
 
 
 def _flags(device: str | None) -> Sequence[str]:

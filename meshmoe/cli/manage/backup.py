@@ -33,7 +33,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import forget_settings, settings_path, settings_text
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
-from meshmoe.library.created import CreatedModel, find_created, read_created, record_path
+from meshmoe.library.created import CreatedModel, read_created, record_path
 from meshmoe.library.places import own_models_dir
 from meshmoe.mesh.admission.api_keys import KeyRecord, KeyTable
 from meshmoe.state.paths import PAGE_KEYS_FILE, is_running, own_state
@@ -260,7 +260,8 @@ def _restore_presets(presets: list[CreatedModel]) -> int:
     """Add the records that are missing. Each finds its weights by their digests, once those are on this machine."""
     if (models_dir := own_models_dir()) is None:
         return 0
-    new = [preset for preset in presets if find_created(models_dir, preset.name) is None]
+    names = {model.name.lower() for model in read_created(models_dir)}
+    new = [preset for preset in presets if preset.name.lower() not in names]
     for preset in new:
         durable.store(record_path(models_dir, preset.name), msgspec.json.encode(preset))
     return len(new)

@@ -24,7 +24,7 @@ from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note,
 from meshmoe.core.units import format_size
 from meshmoe.library.created import created_dir
 from meshmoe.library.dependents import what_depends_on
-from meshmoe.library.inventory import directory_bytes, folders, folders_bytes, stored_models
+from meshmoe.library.inventory import FolderKind, directory_bytes, list_models
 from meshmoe.library.places import list_copies
 from meshmoe.state.paths import (
     CHATS_FILE,
@@ -42,7 +42,7 @@ _WEIGHTS = {
     "fetched": "download of {}",
     "peers": "{}, copied from the mesh",
     "packed": "cache: packed copy of {}",
-    "pinned": "{}, kept for created models",
+    "pinned": "weights of {}, kept for created models",
 }
 
 _HEX = "[0-9a-f]"
@@ -126,16 +126,17 @@ def _running_node(socket_path: Path | None) -> str:
     return f"at {socket_path}"
 
 
+def _weights() -> list[tuple[str, FolderKind, Path]]:
+    """List the folders of all models, each after the model's name and its own kind."""
+    rows = list_models(None, list_copies())
+    return [(row.name, kind, Path(path)) for row in rows for path, kind in row.folders.items()]
+
+
 def _show() -> None:
-    weights = list(folders())
+    weights = _weights()
     others = [(one.size_bytes, one.what, str(one.place)) for one in _other_files()]
-    models = [model for model in reversed(stored_models()) if model.place in ("fetched", "peers")]
-    names = {place: model.name for model in models for place in (Path(model.path), *Path(model.path).parents)}
-    rows = list(others)
-    for folder in weights:
-        name = names.get(folder.directory.resolve(), folder.name)  # as `meshmoe list` has it
-        rows.append((folder.size_bytes, _WEIGHTS[folder.kind].format(name), str(folder.directory)))
-    total_bytes = folders_bytes(weights) + sum(row[0] for row in others)
+    rows = others + [(directory_bytes(path), _WEIGHTS[kind].format(name), str(path)) for name, kind, path in weights]
+    total_bytes = directory_bytes(*(path for *_, path in weights)) + sum(row[0] for row in others)
     width = max((len(what) for _, what, _ in rows), default=0)
     for size_bytes, what, place in sorted(rows, reverse=True):
         click.echo(f"{format_size(size_bytes):>9}  {what:{width}}  {place}")
@@ -181,8 +182,8 @@ def _children(directory: Path, *left_out: str) -> list[Path]:
 
 
 def _clean(*, has_node: bool) -> None:
-    for folder in folders():
-        if folder.kind == "packed":
+    for _, kind, folder in _weights():
+        if kind == "packed":
             remove_packed(folder)
     if has_node:
         click.echo("a node is running, so the other caches were kept")
@@ -216,14 +217,14 @@ def _erase() -> None:
     for kept in list(_other_files()):  # first, so that no weights are kept for them
         if kept.place == created_dir(download_dirs()[-1]):
             _delete(kept)
-    for folder in folders():
-        if folder.kind == "pinned":
-            _delete(_Kept("weights of created models", folder.directory, [folder.directory]))
-        elif folder.kind != "packed" and folder.directory.exists():
+    for _, kind, folder in _weights():
+        if kind == "pinned":
+            _delete(_Kept("weights of created models", folder, [folder]))
+        elif kind != "packed" and folder.exists():
             try:
-                delete_model(str(folder.directory), None, force=True)
+                delete_model(str(folder), None, force=True)
             except MeshmoeError as error:
-                click.echo(f"kept {folder.directory}: {error}")
+                click.echo(f"kept {folder}: {error}")
     _clean(has_node=False)
     for kept in list(_other_files()):
         if kept.place in state_dirs() and _is_state(kept.place) and _is_chosen(kept.place):

@@ -22,11 +22,10 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNo
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.library import listing
-from meshmoe.library.created import find_created
-from meshmoe.library.inventory import Folder, folders, replacement_for, stored_models
-from meshmoe.library.listing import ModelRow
-from meshmoe.library.places import find_in_ollama, find_named, own_models_dir
+from meshmoe.library import inventory
+from meshmoe.library.inventory import ModelRow, directory_bytes
+from meshmoe.library.matching import Match
+from meshmoe.library.places import find_named, list_copies, own_models_dir, replacement_for
 from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.native.packed_cache import PackedModel
 from meshmoe.status.schema import NodeStatus
@@ -58,7 +57,7 @@ def list_models(as_json: bool, socket_path: Path) -> None:
     status = None
     with suppress(NoNodeError):
         status = _status(socket_path)
-    models = listing.list_models(status, stored_models())
+    models = [row for row in inventory.list_models(status, list_copies()) if row.place != "leftover"]
     if as_json:
         click.echo(msgspec.json.encode(models).decode())
     else:
@@ -94,7 +93,7 @@ def ps(socket_path: Path) -> None:
     status = _status(socket_path)
     served = status.model if status.phase != "asleep" else None
     rows = []
-    for row in listing.list_models(status):
+    for row in inventory.list_models(status):
         if served is not None and row.shared is not None and row.full_name == served.name:
             until = _shared_until(socket_path, status) if status.serving.ready else "not serving yet"
             rows.append(_running(row.name, status.model_bytes, served.context_tokens, row.nodes, until))
@@ -176,7 +175,7 @@ def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Pat
             _require_known(name, state)
         while left:
             with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
-                if find_created(own_models_dir(), left[0]) is None:  # other names may have its weights
+                if not _created_name(left[0]):  # other names may have its weights
                     _unload(NodeClient(socket_path), left[0])
             delete_model(left[0], state, force=force)
             del left[0]
@@ -188,22 +187,29 @@ def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Pat
         raise
 
 
+def _created_name(name: str) -> str:
+    """Return the full name of the created model that a name means, or nothing."""
+    found = find_named(name, Match.FULL)
+    return found.name if found is not None and found.created else ""
+
+
 def _require_known(name: str, state: Path | None) -> None:
     """Raise `RequestError` unless a name is that of exactly one model of which meshmoe may delete something."""
     from meshmoe.library.removal import find_removable
 
-    if find_created(own_models_dir(), name) is not None:
+    if _created_name(name):
         return
     try:
         find_removable(name, state)
     except RequestError as error:
         if _only_packed(name):
             return
-        if error.code == "model_not_found" and (found := find_named(name)) is not None and found.place == "lm studio":
+        found = find_named(name) if error.code == "model_not_found" else None
+        if found is not None and found.place == "lm studio":
             raise RequestError(
                 f"{found.name} belongs to LM Studio, whose files meshmoe never changes: delete it there"
             ) from None
-        if error.code == "model_not_found" and (found := find_in_ollama(name.strip())) is not None:
+        if found is not None and found.place == "ollama":
             raise RequestError(
                 f"{found.name} belongs to Ollama, whose files meshmoe never changes: delete it with `ollama rm`; "
                 "`meshmoe disk --clean` deletes meshmoe's packed copy"
@@ -215,7 +221,8 @@ def delete_model(name: str, state: Path | None, *, force: bool) -> None:
     """Delete a model that is not loaded, and say what has gone. Raises as `remove_model`."""
     from meshmoe.library.removal import remove_created, remove_model
 
-    if remove_created(own_models_dir(), name):
+    if created := _created_name(name):
+        remove_created(own_models_dir(), created)
         click.echo(f"deleted {name.strip()}")
         return
     try:
@@ -235,18 +242,22 @@ def delete_model(name: str, state: Path | None, *, force: bool) -> None:
         click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
 
 
-def _only_packed(name: str) -> list[Folder]:
+def _only_packed(name: str) -> list[Path]:
     """List the packed copies of a model of which meshmoe has nothing else, unless they are in use."""
     from meshmoe.library.removal import is_locked
 
-    named = [folder for folder in folders() if name in (folder.name, str(folder.directory))]
-    return named if all(folder.kind == "packed" and not is_locked(folder.directory) for folder in named) else []
+    named: dict[Path, str] = {}
+    for row in inventory.list_models(None, list_copies()):
+        is_named = name == row.name and row.place not in ("ollama", "lm studio")
+        named |= {Path(path): kind for path, kind in row.folders.items() if is_named or name == path}
+    return list(named) if all(kind == "packed" and not is_locked(path) for path, kind in named.items()) else []
 
 
-def remove_packed(folder: Folder) -> None:
+def remove_packed(folder: Path) -> None:
     """Delete a packed copy unless a node has begun to use it, and say which happened."""
-    is_removed = PackedModel(folder.directory, 0.0).remove()
-    click.echo(f"{'deleted' if is_removed else 'kept'} {format_size(folder.size_bytes)} (packed) in {folder.directory}")
+    size = format_size(directory_bytes(folder))
+    is_removed = PackedModel(folder, 0.0).remove()
+    click.echo(f"{'deleted' if is_removed else 'kept'} {size} (packed) in {folder}")
 
 
 def _unload(client: NodeClient, name: str) -> tuple[str, bool]:

@@ -38,16 +38,12 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import cache_dir, lock_directory, require_intact_blob
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.library.created import find_created
-from meshmoe.library.finding import Copy
+from meshmoe.library.created import read_created
 from meshmoe.library.hub_cache import is_offline
-from meshmoe.library.inventory import replacement_for
-from meshmoe.library.matching import best_match, is_among
+from meshmoe.library.matching import Copy, Match, Names, is_among
 from meshmoe.library.offers import Offer
 from meshmoe.library.places import (
     fetched_into,
-    fetched_models,
-    find_in_ollama,
     find_named,
     is_short_name,
     keep_as_revision,
@@ -59,6 +55,7 @@ from meshmoe.library.places import (
     place_beside,
     place_for,
     remember,
+    replacement_for,
     repository_of,
     require_mounted,
     stock_for,
@@ -106,12 +103,11 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
     """
     settings = checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     asked = name.strip()
-    created = find_created(own_models_dir(), asked)
-    is_plain = not (target or revision or created)
-    if is_plain and (found := find_in_ollama(asked)) is not None and _can_use(found):
+    if not (target or revision) and (found := find_named(asked, Match.FULL)) is not None and _is_ollamas(found, asked):
         _report_ollamas(found, as_json=as_json)
         return
     name = _with_revision(repository_of(asked if "/" in asked else _on_hub(asked)), revision)
+    created = _replaced_by(name, "" if revision else asked)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     _make_directory(directory)
@@ -124,12 +120,12 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
         if target is None:
             with suppress(OSError):  # a misspelled name leaves no empty directory behind
                 directory.rmdir()
-        if created is None or not (isinstance(error, UnknownModelError) or is_offline()):
+        if not created or not (isinstance(error, UnknownModelError) or is_offline()):
             raise
-        progress.say(f"{created.name} was created on this machine, and stays as it is: {error}")
+        progress.say(f"{created} was created on this machine, and stays as it is: {error}")
         return
     note_pulled(asked, path if path.is_dir() else path.parent)
-    _take_name(name if revision else asked, progress)
+    _take_name(created, progress)
     from meshmoe.encoders.embedding_files.files import kind_of
     from meshmoe.model.checkpoint import is_assistant
     from meshmoe.model.kinds import ROUTES
@@ -154,12 +150,20 @@ def pull(name: str, target: Path | None, revision: str | None, as_json: bool = F
         click.echo(name)
 
 
-def _take_name(name: str, progress: ProgressBars) -> None:
+def _replaced_by(name: str, asked: str = "") -> str:
+    """Return the created model whose name a download takes, or nothing."""
+    download = Names([Copy("fetched", name)])
+    names = (one.name for one in read_created(own_models_dir()))
+    return next((one for one in names if download.owner(one) or is_among(asked, [one])), "")
+
+
+def _take_name(created: str, progress: ProgressBars) -> None:
     """Give a download its name in place of any created model, and have this machine's node see the change at once."""
     from meshmoe.library.removal import remove_created
 
-    if remove_created(own_models_dir(), name):
-        progress.say(f"the download has replaced the model that was created as {name}")
+    if created:
+        remove_created(own_models_dir(), created)
+        progress.say(f"the download has replaced the model that was created as {created}")
     with suppress(MeshmoeError):  # no node runs
         NodeClient(noted_socket()).get("/v1/models")
 
@@ -172,8 +176,10 @@ def _pack(path: Path, settings: Mapping[str, Any], progress: ProgressBars) -> No
         pack_ahead(path, cache_dir(), progress, settings.get("weights", "published"), settings.get("dtype", "auto"))
 
 
-def _can_use(ollamas: Copy) -> bool:
-    return ollamas.is_complete and not replacement_for(ollamas.name, ollamas.path)
+def _is_ollamas(found: Copy, asked: str) -> bool:
+    """Return whether ``ollama list`` shows a usable model under the name that was asked for."""
+    is_listed = found.place == "ollama" and found.name.lower().startswith(asked.lower())
+    return is_listed and not replacement_for(found.name, found.path)
 
 
 def _report_ollamas(found: Copy, *, as_json: bool) -> None:
@@ -199,9 +205,7 @@ def _on_hub(short_name: str) -> str:
     """
     if (model := recommended_model(short_name)) is not None:
         return model.hub_name
-    found = find_named(short_name)
-    is_from_hub = found is not None and "/" in found.name
-    if found is not None and is_from_hub and best_match(short_name, [[found.name, *found.aliases]], is_strict=True):
+    if (found := find_named(short_name, Match.NO_TAG)) is not None and "/" in found.name:
         return found.name
     if (name := name_to_pull(short_name)) is not None:
         return str(name)
@@ -298,10 +302,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         with progress.console.status(f"looking up {name} on the hub"):
             wanted = look_up(name, revision, directory, stock_for(directory))
     except MeshmoeError as error:
-        if (
-            find_created(own_models_dir(), name)
-            or (path := _copy_unverified(name, offers, directory, progress, error)) is None
-        ):
+        if _replaced_by(name) or (path := _copy_unverified(name, offers, directory, progress, error)) is None:
             raise
         return path
     for offer in offers:
@@ -335,8 +336,8 @@ def _copy_unverified(
 
 
 def _is_downloaded(name: str) -> bool:
-    models = own_models_dir()
-    return models is not None and is_among(name, fetched_models(models))
+    found = find_named(name, Match.EXACT)
+    return found is not None and found.place == "fetched"
 
 
 def _offers_of(name: str) -> list[Offer]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.library.created", "meshmoe.library.places"]
+__lazy_modules__ = ["meshmoe.library.matching", "meshmoe.library.places"]
 
 import os
 from pathlib import Path
@@ -13,8 +13,8 @@ import click
 from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, option, socket_option
 from meshmoe.core.files import at_home, is_gguf
 from meshmoe.core.units import parse_tokens
-from meshmoe.library.created import find_created
-from meshmoe.library.places import find_named, own_models_dir
+from meshmoe.library.matching import Match
+from meshmoe.library.places import find_named
 from meshmoe.library.recommended import recommended_model
 from meshmoe.state.paths import shipped_names
 
@@ -102,8 +102,8 @@ def _is_model(text: str) -> bool:
 
 def _model_of(text: str) -> Path | str:
     """Resolve a model argument. A created model is planned for like any other, because only its weights matter."""
-    is_created = find_created(own_models_dir(), text) is not None
-    return (MODEL if is_created else MODEL_OR_NAME).convert(text, None, None)
+    found = find_named(text, Match.FULL)
+    return (MODEL if found is not None and found.created else MODEL_OR_NAME).convert(text, None, None)
 
 
 @click.command()

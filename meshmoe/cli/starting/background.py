@@ -43,8 +43,8 @@ from meshmoe.core.files import SOCKET_VARIABLE, at_home, prepare_directory
 from meshmoe.core.process.starting import last_error, remove_background_note, starting_activity
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
-from meshmoe.library.created import read_created
-from meshmoe.library.matching import best_match
+from meshmoe.library.matching import Copy, resolve
+from meshmoe.library.places import copies_in
 from meshmoe.network.returning import is_returning, knows_members
 from meshmoe.node.local.usage import read_usage
 from meshmoe.state.paths import is_running, model_name, own_state
@@ -167,8 +167,8 @@ def _is_available(name: str, settings: NodeSettings) -> bool:
             return True
     paths = [*settings.local_models, *map(Path, read_usage(settings.state_dir).paths)]
     names = [model_name(path) for path in paths if os.path.exists(path)]  # noqa: PTH110 - this one never raises
-    names += [model.name for model in read_created(settings.models_dir)]
-    return best_match(name, [settings.served_model_names, names]) is not None
+    given = [Copy("served", one) for one in (*settings.served_model_names, *names)]
+    return resolve(name, copies_in(settings.models_dir, given), among=lambda one: one.place != "fetched") is not None
 
 
 def _obtain(name: str, settings: NodeSettings, console: Console) -> None:

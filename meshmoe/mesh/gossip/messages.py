@@ -389,6 +389,8 @@ class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
     offer: ModelOffer | None = None
     is_exact: bool = False
     """Whether neither the owner nor the tag of its name may be left out."""
+    precedes_shared: bool = False
+    """Whether it is Ollama's, and the mesh shares its weights without its Modelfile. It then keeps its name."""
 
 
 class LocalModels(msgspec.Struct, frozen=True, array_like=True):

@@ -16,7 +16,7 @@ from msgspec import Meta
 from meshmoe.core.errors import MeshmoeError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
-from meshmoe.library.matching import NAME_CHARS_MAX, is_taken
+from meshmoe.library.matching import NAME_CHARS_MAX, is_among
 from meshmoe.library.offers import RANGE_BYTES_MAX, Offer, OwnOffer, offer_of
 from meshmoe.model.files.names import LIBRARY_HOST
 from meshmoe.node.local.catalog import CatalogEntry
@@ -113,5 +113,5 @@ class FileServer:
 def _has_hub_name(entry: CatalogEntry, name: str) -> bool:
     """Return whether a model is the one that a download with this name would get."""
     if entry.place == "ollama":
-        return is_taken(name, [f"{LIBRARY_HOST}/{entry.name}"])
-    return entry.place in ("fetched", "hub cache") and is_taken(name, [entry.name])
+        return is_among(name, [f"{LIBRARY_HOST}/{entry.name}"])
+    return entry.place in ("fetched", "hub cache") and is_among(name, [entry.name])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,20 +18,19 @@ from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_age
 from meshmoe.encoders.embedding_files.files import kind_of
-from meshmoe.library.history import ModelHistory
-from meshmoe.library.matching import DEFAULT_NAME, Names, best_match, exact_names, is_among
-from meshmoe.library.places import listed_library_name
+from meshmoe.library.finding import former_names
+from meshmoe.library.history import KnownModel, ModelHistory
+from meshmoe.library.matching import DEFAULT_NAME, Copy, Names, is_among, is_default
+from meshmoe.library.places import served_copies
 from meshmoe.mesh.gossip.messages import LocalModelInfo
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import SharedModel
-from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.files.names import LIBRARY_HOST, HubName, parse_hub_name
 from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
-from meshmoe.node.local.catalog import CatalogEntry, Weights
+from meshmoe.node.local.catalog import CatalogEntry, Weights, has_files
 from meshmoe.node.local.listing import Listing
 from meshmoe.node.local.references import References
 from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
@@ -70,8 +69,8 @@ class Selection(NamedTuple):
         kind: The requests that it answers.
         entry: Its files, if it is a local model of this node.
         peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
-        modelfile: The one that the name has on this node, if any.
         shared: Which of the mesh's shared models it is; None means the current one.
+        preset: The entry on this node's disk that gives the name its Modelfile and its license, if any.
     """
 
     name: str
@@ -79,7 +78,12 @@ class Selection(NamedTuple):
     entry: CatalogEntry | None = None
     peers: Sequence[NodeId] = ()
     shared: SharedModel | None = None
-    modelfile: Modelfile | None = None
+    preset: CatalogEntry | None = None
+
+    @property
+    def modelfile(self) -> Modelfile | None:
+        """The one that the name has on this node, if any."""
+        return None if self.preset is None else self.preset.modelfile
 
     @property
     def listed_name(self) -> str:
@@ -96,17 +100,21 @@ class _Index(NamedTuple):
     """The names that a node knows. It is built when they change, so that a request only looks its name up.
 
     Attributes:
-        mesh: All names of the mesh's current model.
-        own: This node's local models, except those with one of these names.
-        own_names: Their names.
-        peers_names: Those of the local models of all other members, running or not.
-        shared_weights: The files on this node's disk that the mesh's current model has.
+        names: All of them: the shared models', this node's, and those of all other members, running or not.
+        shared: Those of the shared models alone.
+        former: Those of the models that this node has seen shared.
+        own: This node's local models, except those with a name of the shared model that it has open.
+        theirs: The same for the other members.
+        waiting: The shared models that this node has not opened, by digest.
+        shared_weights: The files on this node's disk that the open one has.
     """
 
-    mesh: Names
+    names: Names
+    shared: Names
+    former: Names
     own: dict[str, CatalogEntry]
-    own_names: Names
-    peers_names: Names
+    theirs: set[str]
+    waiting: dict[str, ModelRef]
     shared_weights: set[Weights]
 
 
@@ -126,8 +134,6 @@ class ModelDirectory:
         self._switcher = switcher
         self._shared = shared
         self._usage = Usage()
-        self._lists_bundled = False
-        """Whether a request has named the bundled model."""
         self._saving = trio.Lock()
         self._listing = Listing(self._note_scan)
         self._indexed: tuple[object, _Index] | None = None
@@ -141,6 +147,10 @@ class ModelDirectory:
         """The listed models that clients and peers may see, which with ``--local-memory off`` are none."""
         is_off = self.host is not None and self.host.settings.local_memory_bytes == 0
         return {} if is_off else self._listing.entries
+
+    @property
+    def _history(self) -> ModelHistory:
+        return ModelHistory() if self._switcher is None else self._switcher.history
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
@@ -168,7 +178,7 @@ class ModelDirectory:
         others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
         await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
         await self._listing.refresh(is_needed=True)
-        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self._index().mesh]):
+        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
             raise RequestError(f"another model is already named {name!r}: rename {path}", http_status=409)
         return name
 
@@ -176,19 +186,8 @@ class ModelDirectory:
         source = self._node.model_source
         if source is not None and source.path is not None and _is_same_model((path, real_path), source.places):
             return self.mesh.model_name
-        found = (
-            name
-            for name, entry in self._own().items()
-            if not entry.created and _is_same_model(self._places(entry), (path, real_path))
-        )
-        return next(found, None)
-
-    def _places(self, entry: CatalogEntry) -> tuple[Path, Path]:
-        return entry.path, self._listing.real_paths[entry.path]
-
-    def _added_paths(self) -> list[Path]:
-        paths = [Path(path) for path in self._usage.paths]
-        return [*paths, bundled_model_dir()] if self._lists_bundled else paths
+        own = (one for one in self._own().values() if not one.created)
+        return next((one.name for one in own if _is_same_model((one.path, one.real_path), (path, real_path))), None)
 
     @property
     def _offers_bundled(self) -> bool:
@@ -211,7 +210,7 @@ class ModelDirectory:
 
     async def _save(self, usage: Usage) -> None:
         self._usage = usage
-        self._listing.catalog.added = self._added_paths()
+        self._listing.catalog.added = usage.paths
         with trio.CancelScope(shield=True):  # the client of a finished response may already have gone
             async with self._saving:
                 await trio.to_thread.run_sync(write_usage, self._node.settings.state_dir, self._usage)
@@ -225,49 +224,85 @@ class ModelDirectory:
         absent = [] if network is None else network.peers.roster.unavailable(network.gossip.view.nodes)
         remembered = [record.models or {} for record in absent]
         shared = self._node.model_source, self._shared_models(), self.mesh.model_name, self.mesh.model_aliases
-        key = self._entries, announced, remembered, shared
+        key = self._entries, announced, remembered, shared, self._history.models
         index = self._indexed[1] if self._indexed is not None and self._indexed[0] == key else None
         if index is None:
-            theirs = [model for models in announced for model in models]
-            names = [*(model.name for model in theirs), *(name for models in remembered for name in models)]
-            index = self._build_index(names, {model.name for model in theirs if model.is_exact})
+            members = [
+                Copy("member", model.name, is_exact=model.is_exact, precedes_shared=model.precedes_shared)
+                for models in announced
+                for model in models
+            ]
+            index = self._build_index([*members, *(Copy("member", name) for models in remembered for name in models)])
         self._indexed = key, index  # the new key's parts are compared by identity next time
         return index
 
-    def _build_index(self, peers_names: Sequence[str], peers_exact: set[str]) -> _Index:
-        entries = self._entries.values()
+    def _build_index(self, members: Sequence[Copy]) -> _Index:
         source = self._node.model_source
-        names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
-        same = []
-        if source is not None and names:
-            same = [one for one in entries if one.has_files and _is_same_model(self._places(one), source.places)]
-            if (origin := parse_hub_name(source.origin)) is not None:
-                names += [str(HubName(origin.repository, origin.tag)), source.origin]
-            names += filter(None, [source.hub_name, *_plain_names(same, source.ollama_name)])
-        exact = {entry.name for entry in entries if entry.is_exact}
-        mesh = Names(names, exact)
-        taken = Names([DEFAULT_NAME, *mesh, self._short_name(names)])
         digests = {model.digest for model in self._shared_models()}
-        usable = (one for one in entries if one.has_files or (one.created and one.created.shared_digest in digests))
-        own = {entry.name: entry for entry in usable if not taken.takes(entry.name)}
-        own_names = Names(own, exact)
-        # A peer's download of ``ollama.com/NAME`` does not answer for the ``NAME:latest`` that was created here.
-        others = [name for name in peers_names if name in own or not own_names.takes(exact_names(name)[-1])]
-        theirs = Names((name for name in others if not mesh.takes(name)), peers_exact)
-        return _Index(mesh, own, own_names, theirs, {entry.weights for entry in same})
+        refs = [one.ref for one in self._history.ledger.shared_models if one.ref.digest in digests]
+        waiting = {ref.digest: ref for ref in refs if ref.digest != self._open_digest}
+        first = list(self._shared_copies(waiting))
+        shared = Names(copy for copy in first if copy.place == "mesh")
+        same = set() if source is None else {entry.weights for entry in self._entries_at(source.places)}
+        index = _Index(Names(), shared, Names(former_names(reversed(self._history.models))), {}, set(), waiting, same)
+        for copy in sorted([*first, *self._entries.values(), *members], key=lambda one: not one.precedes_shared):
+            # A peer's download of ``ollama.com/NAME`` does not answer for the ``NAME:latest`` that was created here.
+            owner = index.names.owner(copy.listed_name if copy.place == "member" else copy.name)
+            if owner is None:
+                index.names.add(copy)
+            elif not _is_another_copy(copy, owner, waiting):
+                continue
+            is_usable = has_files(copy) or (copy.created is not None and copy.created.shared_digest in digests)
+            if copy.place == "member":
+                index.theirs.add(copy.name)
+            elif isinstance(copy, CatalogEntry) and is_usable and copy.place != "mesh" and not is_default(copy.name):
+                index.own.setdefault(copy.name, copy)
+        return index
 
-    def mesh_names(self) -> list[str]:
-        """Return all names of the mesh's current model, including those that it was downloaded under."""
-        return list(self._index().mesh)
+    def _shared_copies(self, waiting: dict[str, ModelRef]) -> Iterator[Copy]:
+        """Yield all names of the shared models, beginning with the one that this node has open."""
+        names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
+        if (source := self._node.model_source) is None:
+            yield from (Copy("mesh", name) for name in names)
+        elif names:
+            names += [source.origin.partition("@")[0], source.origin, source.hub_name]
+            yield from self._copies_of(self._open_digest, names, source.places, source.ollama_name)
+        for ref in waiting.values():
+            known = self._history.of_digest(ref.digest) or KnownModel(ref)
+            path = Path(known.path)
+            yield from self._copies_of(ref.digest, [ref.name, ref.hub_name], (path, path), known.ollama_name)
+
+    def _copies_of(self, digest: str, names: list[str], places: tuple[Path, Path], ollama_name: str) -> Iterator[Copy]:
+        """Yield a shared model under some names, and under those that its files have here with the same Modelfile.
+
+        If it has none, Ollama's names for its files keep their own Modelfiles, which only this node can apply.
+        """
+        same = [entry for entry in self._entries_at(places) if not entry.created]
+        plain = {one.name: one for one in same if one.name == ollama_name or not (ollama_name or one.is_exact)}
+        for name in dict.fromkeys(filter(None, [*names, *plain])):
+            copy = plain.get(name) or Copy("mesh", name, short_name=self._short_name([name]))
+            yield replace(copy, place="mesh", digest=digest)
+        yield from (replace(one, precedes_shared=True) for one in same if one.is_exact and not ollama_name)
+
+    def _entries_at(self, places: tuple[Path, Path]) -> list[CatalogEntry]:
+        entries = self._entries.values()
+        return [one for one in entries if one.has_files and _is_same_model((one.path, one.real_path), places)]
+
+    @property
+    def _open_digest(self) -> str:
+        source = self._node.model_source
+        return "" if source is None else source.manifest.model_digest
+
+    def mesh_names(self, digest: str = "") -> list[str]:
+        """Return all names of a shared model, by default the open one, including those that it was downloaded under."""
+        return [copy.name for copy in self._index().shared.copies if copy.digest == (digest or self._open_digest)]
 
     def _short_name(self, names: Sequence[str]) -> str:
         """Return the short name with which a model that has these names was pulled, on any member. It may be empty."""
-        entries = [self._entries[name] for name in names if name in self._entries]
-        if any("@" in entry.name for entry in entries):  # the short name means an update of it now
+        if any("@" in name and name in self._entries for name in names):  # the short name means an update of it now
             return ""
-        origins = [parse_hub_name(name) for name in names if name.startswith(f"{LIBRARY_HOST}/")]
-        short_names = [*(entry.short_name for entry in entries), *map(listed_library_name, filter(None, origins))]
-        return next(filter(None, short_names), "")
+        copies = (self._entries.get(name) or Copy("member", name) for name in names)
+        return next((copy.listed_name for copy in copies if copy.listed_name != copy.name), "")
 
     def _own(self) -> dict[str, CatalogEntry]:
         return self._index().own
@@ -276,7 +311,7 @@ class ModelDirectory:
         """Return the peers' local models by name, or only one. The reference comes first, then the oldest member."""
         views = self._serving_peers()
         members = self._node.network.peers.roster.records if self._node.network is not None else {}
-        names = self._index().peers_names if name is None else {name}
+        names = self._index().theirs if name is None else {name}
         ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
         pairs = [(view, model) for view in ordered for model in view.models if model.name in names]
 
@@ -293,7 +328,7 @@ class ModelDirectory:
         """Return, by model name, the members that have a local model but take no requests now."""
         found: dict[str, list[MemberRecord]] = {}
         if (network := self._node.network) is not None:
-            names = self._index().peers_names
+            names = self._index().theirs
             for record in network.peers.roster.unavailable(network.gossip.view.nodes):
                 for name in filter(names.__contains__, record.models or ()):
                     found.setdefault(name, []).append(record)
@@ -322,10 +357,9 @@ class ModelDirectory:
         """Return, for each running or absent member that has any, its local models that no other serving node has."""
         if (network := self._node.network) is None:
             return {}
-        shared = [name for model in self.shared_status() for name in (model.name, *model.aliases)]
-        taken = Names([*self._index().mesh, *shared])  # what a shared model needs is in `PeerStatus.turn_needs`
+        shared = self._index().shared  # what a shared model needs is in `PeerStatus.turn_needs`
         found = network.peers.roster.only_models(network.gossip.view.nodes)
-        found = {node: [name for name in names if not taken.takes(name)] for node, names in found.items()}
+        found = {node: [name for name in names if not shared.owner(name)] for node, names in found.items()}
         return {node: names for node, names in found.items() if names}
 
     def names_of(self, kind: ModelKind) -> list[str]:
@@ -341,75 +375,39 @@ class ModelDirectory:
 
     # -- the shared models -------------------------------------------------------------------------------------------
 
-    async def shareable(self) -> dict[str, Weights]:
-        """Return the files that the mesh can switch to, by full name: those in the latest listing, and earlier models.
+    async def shareable(self) -> Names:
+        """Return the names that a switch may be asked for. Files come first, because they may be an update.
 
         ``--local-memory off`` does not hide them, because it does not prevent a switch.
         """
-        entries = [one for one in self._listing.entries.values() if one.kind == "generate" and one.has_files]
-        found = {entry.name: replace(entry.weights, path=entry.path) for entry in entries}
-        for known in reversed(() if self._switcher is None else self._switcher.history.models):
-            path = Path(known.path)
-            is_listed = any(one.path in (path, path.parent) for one in found.values())
-            if known.path and not is_listed and await trio.to_thread.run_sync(known.has_files, abandon_on_cancel=True):
-                ref = known.ref
-                size_bytes = ref.trunk_bytes + ref.expert_bytes_total
-                found.setdefault(ref.name, Weights(ref.name, path, "generate", size_bytes, 0, ref.digest[:16]))
-        return found
+        await self.refresh()
+        served = await trio.to_thread.run_sync(served_copies, self._history, abandon_on_cancel=True)
+        entries = [one for one in self._listing.entries.values() if one.kind == "generate"]
+        members = [Copy("member", name) for name in self._of_peers()]
+        return Names([*entries, *served, *self._index().former.copies, *members])
 
     def _shared_models(self) -> tuple[SharedModel, ...]:
         return () if self._shared is None else self._shared.models()
 
-    def _modelfile_of_shared(self, name: str) -> Modelfile | None:
-        source = self._node.model_source
-        index = self._index()
-        pulled = [one for one in index.mesh if one.startswith(f"{LIBRARY_HOST}/")]
-        for one in (name, source.ollama_name, *pulled) if source is not None else ():
-            entry = self._entries.get(one)
-            if entry is not None and entry.modelfile is not None and entry.weights in index.shared_weights:
-                return entry.modelfile
-        return None
-
     def _on_shared(self, entry: CatalogEntry) -> Selection | None:
         """Select the shared model whose weights a name has, with the name's Modelfile. None if there is none."""
-        source = self._node.model_source
         digest = "" if entry.created is None else entry.created.shared_digest
-        if source is not None and entry.modelfile is not None and entry.weights in self._index().shared_weights:
-            digest = source.manifest.model_digest
+        if entry.modelfile is not None and entry.weights in self._index().shared_weights:
+            digest = self._open_digest
         shared = next((model for model in self._shared_models() if model.digest == digest), None)
-        return None if shared is None else Selection(shared.name, shared=shared, modelfile=entry.modelfile)
-
-    def entry_of(self, selection: Selection) -> CatalogEntry | None:
-        """Return a selected model's entry on this node's disk. A shared one may have it under another name."""
-        if not selection.is_mesh_model:
-            return selection.entry
-        names = [selection.listed_name, *(self.mesh_names() if selection.name == self.mesh.model_name else ())]
-        index = self._index()
-        entries = filter(None, map(self._entries.get, names))
-        return next((one for one in entries if one.weights in index.shared_weights or self._on_shared(one)), None)
-
-    def _names_of_waiting(self, ref: ModelRef) -> list[str]:
-        """Return the other names of a shared model that this node has not opened."""
-        known = None if self._switcher is None else self._switcher.history.of_digest(ref.digest)
-        if known is None or not known.path:
-            return [ref.hub_name]
-        path = Path(known.path)
-        same = [one for one in self._entries.values() if _is_same_model((one.path, one.path), (path, path))]
-        return _plain_names(same, known.ollama_name) or [ref.hub_name]
+        return None if shared is None else Selection(shared.name, shared=shared, preset=entry)
 
     def shared_status(self) -> list[SharedModelStatus]:
         """List the models that the mesh shares, the default one first."""
-        if self._shared is None or self._switcher is None:
+        if self._shared is None:
             return []
         current = self._shared.current()
-        refs = {known.ref.digest: known.ref for known in self._switcher.history.models}
-        refs |= {one.ref.digest: one.ref for one in self._switcher.ledger.shared_models}
+        refs = {known.ref.digest: known.ref for known in self._history.models}
+        refs |= {one.ref.digest: one.ref for one in self._history.ledger.shared_models}
         found = []
         for place, model in enumerate(self._shared_models()):
             ref = refs.get(model.digest)
-            source = self._node.model_source
-            is_open = source is not None and source.manifest.model_digest == model.digest
-            names = self.mesh_names() if is_open or ref is None else self._names_of_waiting(ref)
+            names = self.mesh_names(model.digest)
             status = SharedModelStatus(
                 name=model.name,
                 digest=model.digest,
@@ -418,16 +416,10 @@ class ModelDirectory:
                 is_default=place == 0,
                 may_sleep=model == current and self._shared.table.machine.may_sleep,
                 short_name=self._short_name(names),
-                aliases=[name for name in names if name and name != model.name],
+                aliases=[name for name in names if name != model.name],
             )
             found.append(status)
         return found
-
-    def holders_of(self, name: str) -> list[NodeId]:
-        """Return the peers that have a local model of some name."""
-        theirs = self._of_peers()
-        match = best_match(name, [theirs])
-        return [] if match is None else [node for node, _ in theirs[match[1]]]
 
     @property
     def shares_none(self) -> bool:
@@ -447,9 +439,9 @@ class ModelDirectory:
         return self._usage.last_name if self.shares_none else self.mesh.model_name
 
 
-def _plain_names(entries: Iterable[CatalogEntry], ollama_name: str) -> list[str]:
-    """Select, among the names of a shared model's files, those that have no other Modelfile than it has."""
-    return [entry.name for entry in entries if ollama_name in ("", entry.name) and entry.created is None]
+def _is_another_copy(copy: Copy, owner: Copy, waiting: Collection[str]) -> bool:
+    """Return whether a model may answer for the one that has taken its name. A shared one must be waiting for that."""
+    return owner.digest in waiting and not copy.created if owner.place == "mesh" else owner.name == copy.name
 
 
 def _checked_name(path: Path, cache_dir: Path) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from pathlib import Path
 
 import trio
 
@@ -27,14 +26,12 @@ class Listing:
     Attributes:
         catalog: The places to search.
         entries: The models by name.
-        real_paths: Their paths with all links resolved, which would otherwise touch the disk at each comparison.
     """
 
     def __init__(self, on_scan: Callable[[], None]) -> None:
         """``on_scan`` is called after each search."""
         self.catalog = Catalog(None)
         self.entries: dict[str, CatalogEntry] = {}
-        self.real_paths: dict[Path, Path] = {}
         self._on_scan = on_scan
         self._wanted = trio.Event()
         self._next_done: trio.Event | None = None
@@ -53,7 +50,7 @@ class Listing:
                 self._next_done = trio.Event()
                 self._wanted = trio.Event()
                 self._began_s = trio.current_time()
-                self.entries, self.real_paths = await trio.to_thread.run_sync(self._scan, abandon_on_cancel=True)
+                self.entries = await trio.to_thread.run_sync(self.catalog.scan, abandon_on_cancel=True)
                 self._began_s = math.inf
                 self._has_scanned = True
                 self._on_scan()
@@ -64,10 +61,6 @@ class Listing:
             done.set()
             self._next_done.set()
             self._next_done = None
-
-    def _scan(self) -> tuple[dict[str, CatalogEntry], dict[Path, Path]]:
-        entries = self.catalog.scan()
-        return entries, {entry.path: entry.path.resolve() for entry in entries.values()}
 
     async def refresh(self, *, is_needed: bool = False) -> None:
         """Wait for a search that begins after this call. The requests of a burst share one.

@@ -76,7 +76,7 @@ class ModelRegistry(ModelSelector):
         self._listing.catalog = Catalog.of_node(settings)
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
-        self._listing.catalog.added = self._added_paths()
+        self._listing.catalog.added = self._usage.paths
         async with trio.open_nursery() as nursery:
             await nursery.start(self.table.run, self._open)
             self.spreading = Spreading(self, self._node, nursery)
@@ -326,10 +326,10 @@ async def _cancel_for_lost_peers(network: Network, forwarding: Forwarding) -> No
 
 def _info_of(entry: CatalogEntry) -> LocalModelInfo:
     facts = entry.name, entry.kind, entry.weights.size_bytes, entry.modified_s, entry.stamp
-    return LocalModelInfo(*facts, is_exact=entry.is_exact)
+    return LocalModelInfo(*facts, is_exact=entry.is_exact, precedes_shared=entry.precedes_shared)
 
 
 def _status_of(node: NodeId, model: LocalModelInfo, short_name: str = "") -> LocalModelStatus:
     fields = msgspec.structs.asdict(model)
-    del fields["offer"], fields["is_exact"]
+    del fields["offer"], fields["is_exact"], fields["precedes_shared"]
     return LocalModelStatus(node=node, short_name=short_name, **fields)

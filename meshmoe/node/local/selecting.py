@@ -1,17 +1,17 @@
-"""Finds the model that a request names."""
+"""Finds the model that a request names, and decides whether the mesh, this node or a peer answers for it."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
-from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
+from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, Copy, Match, is_among, is_default, not_found, resolve
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.names import listed
+from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.directory import Host, ModelDirectory, Selection
 from meshmoe.node.local.memory import ModelMemory
 from meshmoe.node.served_model import MeshModel, ServedModel, switching_error
@@ -71,108 +71,97 @@ class ModelSelector(ModelDirectory):
         name = name or DEFAULT_NAME
         if is_default(name) or is_among(name, self.mesh.model_aliases):
             if shared := self._shared_models():
-                source = self._node.model_source
-                is_loaded = source is not None and key_of(source) == shared[0]
-                modelfile = self._modelfile_of_shared(self.mesh.model_name) if is_loaded else None
-                return Selection(shared[0].name, shared=shared[0], modelfile=modelfile)
-            if self.shares_none:
+                owner = self._index().names.owner(shared[0].name)
+                if owner is None or not owner.precedes_shared:
+                    return self._with_preset(Selection(shared[0].name, shared=shared[0]))
+                name = owner.name
+            elif self.shares_none:
                 return await self._select_last()
         if self._offers_bundled and is_among(name, [bundled_model_dir().name]):
-            self._lists_bundled = True
-            self._listing.catalog.added = self._added_paths()
+            self._listing.catalog.own = [*self._node.settings.local_models, bundled_model_dir()]
         if is_default(name):
             self._require_known_mesh(name)
-            return self._select_shared(self.mesh.model_name)
+            return self._select_open()
         if not self._is_loaded(name):  # What is about to be loaded may have been updated, or not be known yet.
-            await self._listing.refresh(is_needed=self._is_unheard_of(name))
-        return self.resolve(name)
+            await self._listing.refresh(is_needed=self._meaning(name) is None)
+        return self.select_listed(name)
 
-    def resolve(self, name: str) -> Selection:
-        """Find a model by one of its names in the latest listing. It reads no file. Raises as `select`."""
+    def select_listed(self, name: str) -> Selection:
+        """Do what `select` does with the latest listing, for a name other than ``default``. It reads no file."""
         index = self._index()
-        groups: list[Collection[str]] = [index.mesh, index.own_names, index.peers_names]
-        match = self._match(name, groups)
-        if (turn := self._waiting_model(name, match)) is not None:
-            match = best_match(turn.hub_name, groups) if match is None and turn.hub_name else match
-            if match is None or match[0] == 0 or not self._fits_one_node(turn, match[1]):
-                return Selection(turn.name, shared=SharedModel(turn.digest, turn.name))
-        match = match or self._match_former(name, groups)
-        if match is None or match[0] == 2:
+        found = self._meaning(name) or self._successor(name)
+        if found is None or found.place == "member":
             self._require_known_mesh(name)
-        if match is None:
-            raise self._not_found(name)
-        group, found = match
-        self.references.put_full_name(name[:NAME_CHARS_MAX], found)
-        if group == 0:
-            return self._select_shared(found)
-        holders = self._of_peers(found).get(found, [])
-        if (entry := index.own.get(found)) is None and not holders:
-            raise self._absence(found, self._unavailable()[found])
+        if found is None:
+            raise not_found(name, self.mesh.model_name, {*index.own, *index.theirs})
+        self.references.put_full_name(name[:NAME_CHARS_MAX], found.name)
+        if (ref := index.waiting.get(found.digest)) is None:
+            return self._select_open() if found.place == "mesh" else self._select_local(found.name)
+        local = next((one for one in self.mesh_names(ref.digest) if one in index.own or one in index.theirs), None)
+        if local is not None and self._fits_one_node(ref, local):
+            return self._select_local(local)
+        return Selection(ref.name, shared=SharedModel(ref.digest, ref.name))
+
+    def _meaning(self, name: str) -> Copy | None:
+        """`resolve` a name. A peer's model takes over one that has selected another only if that is its full name."""
+        names = self._index().names
+        before = names.owner(self.references.full_name(name) or "")
+        found = resolve(name, names, Match.FULL)
+        return found or resolve(name, names, among=lambda one: before in (None, one) or one.place != "member")
+
+    def _successor(self, name: str) -> Copy | None:
+        """Find an earlier model of the mesh among the local ones, where it has its name on the hub.
+
+        Raises:
+            RequestError: The name is that of an earlier model, which no node offers.
+        """
+        former = resolve(name, self._index().former, Match.FULL)
+        if former is None or (known := self._history.of_digest(former.digest)) is None:
+            return None
+        if (found := resolve(known.ref.hub_name, self._index().names)) is not None or not self.mesh.model_name:
+            return found
+        what = (
+            f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} to follow "
+            "every switch, switch with `meshmoe model use NAME`, or serve both by restarting with --local-model PATH"
+        )
+        raise RequestError(what, param="model", code="model_not_found", http_status=404)
+
+    def _is_loaded(self, name: str) -> bool:
+        """Return whether a name is in full that of a model whose weights this node has open."""
+        index = self._index()
+        found = resolve(name, index.names, Match.FULL)
+        if isinstance(found, CatalogEntry):
+            return found.weights in self.table.loaded or found.weights in index.shared_weights
+        return found is not None and found.place == "mesh" and found.digest not in index.waiting
+
+    def _select_local(self, name: str) -> Selection:
+        """Select a local model of this node or of its peers by its full name."""
+        holders = self._of_peers(name).get(name, [])
+        if (entry := self._own().get(name)) is None and not holders:
+            if absent := self._unavailable().get(name):
+                raise self._absence(name, absent)
+            advice = f"create it again, or delete it with `meshmoe rm {name}`"
+            what = f"the weights that {name} was created from have changed or are gone: {advice}"
+            raise RequestError(what, param="model", code="model_not_found", http_status=404)
         if entry is not None and (on_shared := self._on_shared(entry)) is not None:
             return on_shared
         kind = holders[0][1].kind if entry is None else entry.kind
-        peers = [node for node, model in holders if model.kind == kind]
-        return Selection(found, kind, entry, peers, modelfile=None if entry is None else entry.modelfile)
+        return Selection(name, kind, entry, [node for node, model in holders if model.kind == kind], preset=entry)
 
-    def _match(self, name: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
-        """Match a name. A peer's model takes over a name that has selected another only if that is its exact name."""
-        before = self.references.full_name(name)
-        if before is None or not any(before in group for group in groups):
-            return best_match(name, groups)
-        theirs = self._index().peers_names
-        return best_match(name, [*groups[:2], [*theirs.exactly(name), *([before] if before in theirs else [])]])
-
-    def _not_found(self, name: str) -> RequestError:
-        lost = (one for one in self._entries.values() if not one.has_files and is_among(name, [one.name]))
-        if (entry := next(lost, None)) is not None and entry.created is not None:
-            what = f"the weights that {entry.name} has taken from {entry.created.source} have changed or are gone"
-            advice = f"create it again, or delete it with `meshmoe rm {entry.name}`"
-            return RequestError(f"{what}: {advice}", param="model", code="model_not_found", http_status=404)
-        return not_found(name, self.mesh.model_name, {*self._own(), *self._index().peers_names})
-
-    def _is_loaded(self, name: str) -> bool:
-        """Return whether a name is exactly that of a model whose weights this node has open."""
-        index = self._index()
-        entries = [index.own[one] for one in index.own_names.exactly(name)]
-        is_open = any(one.weights in self.table.loaded or one.weights in index.shared_weights for one in entries)
-        return is_open or bool(index.mesh.exactly(name))
-
-    def _select_shared(self, name: str) -> Selection:
-        """Select the mesh's model by one of its names, with the Modelfile that this name has on disk now."""
-        return self._select_loaded()._replace(modelfile=self._modelfile_of_shared(name))
-
-    def _is_unheard_of(self, name: str) -> bool:
-        """Return whether only a new search of the disk could find a model of this name."""
-        shared = [model.name for model in self._shared_models()]
-        index = self._index()
-        try:
-            return best_match(name, [shared, index.mesh, index.own_names, index.peers_names]) is None
-        except RequestError:  # it fits several
-            return False
-
-    def _select_loaded(self) -> Selection:
+    def _select_open(self) -> Selection:
         """Select the shared model that this node has. Raises `NotReadyError` while the mesh is changing to another."""
         source = self._node.model_source
         if self._shared is None or source is None:
             return Selection(self.mesh.model_name)
         if key_of(source) != self._shared.current():
             raise switching_error()
-        return Selection(self.mesh.model_name, shared=key_of(source))
+        return self._with_preset(Selection(self.mesh.model_name, shared=key_of(source)))
 
-    def _waiting_model(self, name: str, match: tuple[int, str] | None) -> ModelRef | None:
-        """Find a name among the shared models that this node has not opened. ``match`` is what it selects else."""
-        if self._switcher is None or not self._shared_models():
-            return None
-        source = self._node.model_source
-        digest = None if source is None else source.manifest.model_digest
-        refs = [one.ref for one in self._switcher.ledger.shared_models if one.ref.digest != digest]
-        by_name = {one: ref for ref in reversed(refs) for one in (ref.name, ref.hub_name) if one}
-        if match is not None and match[0] != 0 and match[1] in by_name:
-            return by_name[match[1]]
-        if (found := best_match(name, [by_name])) is None:
-            return None
-        is_closer = match is None or best_match(name, [[match[1]], [found[1]]]) == (1, found[1])
-        return by_name[found[1]] if is_closer else None
+    def _with_preset(self, selection: Selection) -> Selection:
+        """Give the open shared model the Modelfile that it has on disk now."""
+        is_open = selection.shared is not None and selection.shared.digest == self._open_digest
+        copies = (one for one in self._index().shared.copies if is_open and one.digest == self._open_digest)
+        return selection._replace(preset=next((one for one in copies if isinstance(one, CatalogEntry)), None))
 
     def _fits_one_node(self, model: ModelRef, name: str) -> bool:
         """Return whether a node has a shared model as a local one too, and the memory to run it alone.
@@ -191,13 +180,10 @@ class ModelSelector(ModelDirectory):
 
     def select_shared(self, name: str) -> SharedModel:
         """Find a name among the shared models alone. Raises `RequestError`."""
-        current = self._shared and self._shared.current()
-        if (ref := self._waiting_model(name, best_match(name, [self.mesh_names()]))) is not None:
-            return SharedModel(ref.digest, ref.name)
-        if current and best_match(name, [self.mesh_names()]):
-            return current
-        shared = [model.name for model in self._shared_models()]
-        known = f"it shares {listed(shared)}" if shared else "it shares none"
+        shared = {model.digest: model for model in self._shared_models()}
+        if (found := resolve(name, self._index().shared)) is not None and found.digest in shared:
+            return shared[found.digest]
+        known = f"it shares {listed(model.name for model in shared.values())}" if shared else "it shares none"
         raise RequestError(f"the mesh does not share {name[:NAME_CHARS_MAX]!r}: {known}", http_status=404)
 
     def _require_known_mesh(self, name: str) -> None:
@@ -222,30 +208,6 @@ class ModelSelector(ModelDirectory):
         what = f"there is no default model, because {why}: {advice}"
         raise RequestError(what, param="model", code="model_not_found", http_status=404)
 
-    def _match_former(self, name: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
-        """Find an earlier model of the mesh among the local ones, where it has its name on the hub.
-
-        Raises:
-            RequestError: The name is that of an earlier model, which no node offers.
-        """
-        if self._switcher is not None:
-            for known in reversed(self._switcher.history.models):
-                if best_match(name, [[known.ref.name, known.ref.hub_name]]) is None:
-                    continue
-                if known.ref.hub_name and (match := best_match(known.ref.hub_name, groups)) is not None:
-                    return match
-                if not self.mesh.model_name:
-                    return None
-                raise RequestError(
-                    f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} "
-                    "to follow every switch, switch with `meshmoe model use NAME`, or serve both by restarting with "
-                    "--local-model PATH",
-                    param="model",
-                    code="model_not_found",
-                    http_status=404,
-                )
-        return None
-
     def select_own(self, name: str) -> Selection:
         """Find the local model that a peer has forwarded a request for, by the name that this node announced.
 
@@ -254,7 +216,7 @@ class ModelSelector(ModelDirectory):
         """
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
-        return self._on_shared(entry) or Selection(name, entry.kind, entry, modelfile=entry.modelfile)
+        return self._on_shared(entry) or Selection(name, entry.kind, entry, preset=entry)
 
 
 def new_table(settings: NodeSettings | None) -> TableDriver:

@@ -51,7 +51,7 @@ def last_run(settings: NodeSettings) -> CatalogEntry | None:
     if not usage.last_name:
         return None
     catalog = Catalog.of_node(settings)
-    catalog.added = [Path(path) for path in usage.paths]
+    catalog.added = usage.paths
     return catalog.scan().get(usage.last_name)
 
 

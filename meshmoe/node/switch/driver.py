@@ -27,9 +27,10 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import in_words
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.library.finding import candidates_for
+from meshmoe.library.finding import candidates_for, former_names
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
 from meshmoe.library.hub.staging import download_digest
+from meshmoe.library.matching import Match, resolve
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody
 from meshmoe.mesh.gossip.roster import switch_reports
@@ -539,7 +540,7 @@ class SwitchDriver:
         pending = self.ledger.preparing
         if pending is None or not pending.is_download:
             return ""
-        if not KnownModel(pending.model).is_named(text, None, is_on_disk=False):
+        if resolve(text, former_names([KnownModel(pending.model)]), Match.FULL) is None:
             return ""
         self.feed(Failed(pending.id, f"it was cancelled on {self._settings.node}"))
         return pending.model.name

@@ -35,7 +35,7 @@ from meshmoe.core import durable
 from meshmoe.core.chat_tags import prefix_for
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import forget_settings
-from meshmoe.library.created import CreatedModel, find_created
+from meshmoe.library.created import CreatedModel, read_created
 from meshmoe.library.creating import delete_created, save_created
 from meshmoe.mesh.admission.member_list import TokenNote
 from meshmoe.state.deleted_chats import DeletedChats
@@ -166,11 +166,11 @@ SCENARIOS = {
         Change(lambda _: settings._replace("http", None), lambda _: setting("http") is None),
         Change(
             lambda state: save_created(state / "models", preset("new:latest")),
-            lambda state: find_created(state / "models", "new:latest") is not None,
+            lambda state: "new:latest" in [one.name for one in read_created(state / "models")],
         ),
         Change(
             lambda state: delete_created(state / "models", "old:latest"),
-            lambda state: find_created(state / "models", "old:latest") is None,
+            lambda state: "old:latest" not in [one.name for one in read_created(state / "models")],
         ),
         Change(delete_blocks, has_no_blocks),
     ],

@@ -118,7 +118,7 @@ async def test_two_nodes_keep_neither_text_nor_kv_blocks_of_a_deleted_chat(tmp_p
             async with api_of(a) as (local, _):
                 async with api_of(b):
                     anna = bearer((await new_key(local, "anna"))["key"])
-                    await until(lambda: a.models.holders_of("tutor"))
+                    await until(lambda: any("tutor" in one.name for one in a.models.status()))
                     await ask("kept", "A telescope is an instrument. " * 5)
                     await ask("deleted", "My diagnosis is private. " * 5)
                     await until(lambda: requests(a) == {"anna": 2})

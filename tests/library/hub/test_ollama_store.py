@@ -8,7 +8,7 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.encoders.vision.mmproj import find_mmproj
-from meshmoe.library.finding import find
+from meshmoe.library.matching import resolve
 from meshmoe.library.places import copies_in
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.ollama import ollama_models, read_modelfile
@@ -105,7 +105,7 @@ def test_a_damaged_manifest_is_reported_once_and_hides_no_other_model(store, con
 @pytest.mark.parametrize("problem", UNSERVABLE)
 def test_a_file_that_cannot_be_served_names_a_replacement_and_hides_nothing(store, tmp_path, problem):
     def found(name):
-        copy = find(name, copies_in(None, (), (), [store.root], [tmp_path / "studio"]))
+        copy = resolve(name, copies_in(None, (), (), [store.root], [tmp_path / "studio"]))
         return copy and copy.place
 
     for size in ("20b", "120b"):

@@ -204,7 +204,7 @@ def _worker(speed):
 def _catalog_of(settings):
     models = settings.machine.models
     files = [Weights(name, Path(revision), "generate", MODEL_BYTES, 0, name) for name, revision in models]
-    entries = {one.name: CatalogEntry(one.name, one.path, one, "0" * 16) for one in files}
+    entries = {one.name: CatalogEntry("served", one.name, one.path, weights=one, stamp="0" * 16) for one in files}
     return SimpleNamespace(scan=lambda: entries)
 
 

@@ -98,7 +98,7 @@ def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, mo
     path = shutil.copy(FIXTURES / "qwen3moe-Q4_K_M.gguf", tmp_path / "model.gguf")
     encoder = tmp_path / "mmproj.gguf"
     encoder.write_bytes(b"first")
-    entry = CatalogEntry("model", path, Weights("model", path, "generate", 0, 0, ""), "0" * 16)
+    entry = CatalogEntry("served", "model", path, weights=Weights("model", path, "generate", 0, 0, ""), stamp="0" * 16)
     settings = node_settings(tmp_path, "a", None, 1.0)
     uncached = identity.revision_of(entry, settings)
     reads = []

@@ -13,7 +13,9 @@ from meshmoe.core.files import model_path
 from meshmoe.model.files.ollama import ollama_models
 from meshmoe.node.arrival import Arrival
 from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
-from tests.node.local.ollama_store import add_to_ollama, weights_without_template
+from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
+from tests.node.local.ollama_store import GGUF, add_to_ollama, weights_without_template
+from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, in_trio, install
 from tests.node.support import open_test_mesh
 
@@ -171,6 +173,60 @@ async def test_a_member_refuses_a_modelfile_that_its_mesh_does_not_serve(tmp_pat
         assert '"switched":true' in switch.text
         digest = node.model_source.manifest.model_digest
         assert await restart("mine") == digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name_in_file", ["", "Other"])
+@in_trio
+async def test_every_node_applies_a_modelfile_that_the_shared_weights_lack(tmp_path, name_in_file):
+    metadata, tensors = read_gguf(GGUF)
+    metadata = {key: value for key, value in metadata.items() if key not in ("tokenizer.chat_template", "general.name")}
+    metadata |= {"general.name": name_in_file} if name_in_file else {}
+    weights = rewrite_gguf(tmp_path / "a.gguf", metadata, tensors).read_bytes()
+    root = tmp_path / "ollama"
+    for name in ("mine", "twin"):
+        add_to_ollama(root, name, model=weights, template=TEMPLATE, system=b"Be brief.")
+    blob = model_path(ollama_models([root])["mine:latest"])
+    async with open_test_mesh(tmp_path) as mesh:
+        await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
+        peer = await mesh.add("b", None, 1.0)
+        await mesh.settle()
+        await mesh.remove(mesh.nodes[0])
+        node = await mesh.add("a", None, 1.0, ollama_dirs=(root,))
+        clients = [await client_of(one, mesh) for one in (node, peer)]
+        await mesh.settle()
+        await until(lambda: len(peer.models.status()) == 2)
+        assert node.models.default_name == (name_in_file or "mine:latest")
+        expected = await chatted(clients[0], "twin")
+        for client in clients:
+            for name in ("mine", "mine:latest", "twin", *([] if name_in_file else ["default"])):
+                assert await chatted(client, name) == expected
+        assert not any(model.memory_bytes for model in node.models.status()), "all use the mesh's load"
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_created_model_is_never_shared_without_its_modelfile(tmp_path):
+    root = tmp_path / "ollama"
+    add_to_ollama(root, "base", model=weights_without_template(tmp_path), template=TEMPLATE)
+    blob = str(ollama_models([root])["base:latest"])
+    places = {"models_dir": tmp_path / "models", "ollama_dirs": (root,)}
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", None, 1.0, no_model=True, **places)
+        client = await client_of(node, mesh)
+        await client.post("/api/create", json={"model": "mine", "from": "base", "system": "You are a pirate."})
+        for body in ({"name": "mine"}, {"name": "MINE:latest"}, {"path": blob, "asked": "mine"}):
+            refused = await client.post("/mesh/model", json=body)
+            assert (refused.status_code, "is a created model" in refused.text) == (409, True)
+        expected = await chatted(client, "mine")
+        await until(lambda: node.models.default_name == "mine:latest")
+        await mesh.remove(node)
+
+        node = await mesh.add("a", None, 1.0, **places)  # as `meshmoe join` without arguments
+        client = await client_of(node, mesh)
+        assert await chatted(client, "default") == expected
+        assert '"switched":true' in (await client.post("/mesh/model", json={"path": blob})).text
+        assert await chatted(client, "mine") == expected
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
-from meshmoe.library.matching import Names, best_match, is_taken
+from meshmoe.library.matching import Copy, Names, resolve
 from meshmoe.library.recommended import full_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
 from meshmoe.node.local.download import pullable_name
@@ -15,6 +15,18 @@ from meshmoe.node.local.download import pullable_name
 MESH = ["Big", "gpt-4", "Org/Big"]
 OWN = ["Org/Chat-GGUF:Q4_K_M", "Org/Chat-GGUF:Q8_0", "Org/Small", "Other/Big", "A/Twin", "B/Twin", "Org/One:F16"]
 THEIRS = ["Far/Small", "Far/Away", "Org/One"]
+PLACES = ("mesh", "fetched", "member")
+
+
+def best_match(asked, groups, *, is_exact=False):
+    """Return the index of the group that has the model, and its name. The first group has the names of one model."""
+    copies = [
+        Copy(place, name, is_exact=is_exact, digest="1" if place == "mesh" else "")
+        for place, names in zip(PLACES, groups, strict=False)
+        for name in names
+    ]
+    found = resolve(asked, copies)
+    return found and (PLACES.index(found.place), found.name)
 
 
 @pytest.mark.parametrize(
@@ -36,6 +48,7 @@ THEIRS = ["Far/Small", "Far/Away", "Org/One"]
         ("Org/Small@v2", None),
         ("example.com/Org/Small", None),
         ("Smal", None),
+        ("https://huggingface.co/datasets/Org/Small", None),
         ("Org", None),
     ],
 )
@@ -76,7 +89,7 @@ SIMILAR = [
 
 def test_an_exact_name_selects_its_model_wherever_similar_ones_are():
     for name, other in permutations(SIMILAR, 2):
-        assert not is_taken(name, [other])
+        assert Names([Copy("fetched", other)]).owner(name) is None
         assert best_match(name, [[other], [name]]) == (1, name)
         assert best_match(name.upper(), [[], [other, name]]) == (1, name)
 
@@ -146,5 +159,5 @@ def test_a_name_of_ollamas_kind_selects_no_other_model():
     names = ["helper:latest", "helper:draft", "helper-draft:latest", "me/helper:latest", "me/helper:draft"]
     for name, other in permutations(names, 2):
         for asked in {name, name.removesuffix(":latest")}:
-            assert best_match(asked, [Names([other], exact=names)]) is None
-            assert best_match(asked, [[], Names([other, name], exact=names)]) == (1, name)
+            assert best_match(asked, [[other]], is_exact=True) is None
+            assert best_match(asked, [[], [other, name]], is_exact=True) == (1, name)

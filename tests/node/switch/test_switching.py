@@ -179,7 +179,8 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
             newcomer = make_node(settings(tmp_path, "d", models["m1"], 0.5, peers=peers, insecure=insecure))
             assert "this mesh serves m3" in await refusal(newcomer)
 
-            await c.switcher.use(c.switcher.history.called("M1").ref)  # c has only a part of it, and no files
+            first = next(known.ref for known in c.switcher.history.models if known.ref.name.lower() == "m1")
+            await c.switcher.use(first)  # c has only a part of it, and no files
             await all_serve([a, c], models["m1"])
 
     caplog.set_level(logging.INFO)

@@ -78,9 +78,9 @@ def test_weights_that_cannot_be_linked_are_copied_before_meshmoe_deletes_them(so
         created_from(source, models, name)
     keep_weights(models, source.parent)
     source.unlink()
-    delete_created(models, "twin")
+    delete_created(models, "twin:latest")
     assert weights_now(models) == weights_of(0)
-    delete_created(models, "mine")
+    delete_created(models, "mine:latest")
     assert not list(pin_roots(models)[0].iterdir())
 
 
