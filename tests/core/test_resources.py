@@ -132,6 +132,18 @@ def test_the_carve_out_is_that_of_the_named_gpu(tmp_path: Path, monkeypatch: pyt
     assert linux.Linux().gpu_carve_out_bytes(0x8086, 0x1586) == 0
 
 
+def test_reading_ahead_reads_where_the_kernel_rejects_the_advice(tmp_path, monkeypatch):
+    file = tmp_path / "weights"
+    file.write_bytes(bytes(1 << 20))
+    system = linux.Linux()
+    read_bytes = []
+    monkeypatch.setattr(linux, "_MADV_POPULATE_READ", 9999)
+    monkeypatch.setattr(system, "read_into_at", lambda _descriptor, buffer, _at: read_bytes.append(len(buffer)))
+    with file.open("rb") as opened:
+        system.prefetch(opened.fileno(), 0, 1 << 20)
+    assert sum(read_bytes) == 1 << 20
+
+
 def test_a_limit_counts_what_the_process_has_taken():
     limit_bytes = psutil.Process().memory_info().rss + (64 << 20)
     limit_memory(limit_bytes)

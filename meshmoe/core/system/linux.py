@@ -101,8 +101,11 @@ class Linux(Posix):
         skipped_bytes = offset_bytes % mmap.ALLOCATIONGRANULARITY
         with self.map_file(descriptor, skipped_bytes + size_bytes, offset_bytes - skipped_bytes, copy=True) as mapping:
             address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
-            for advice in (mmap.MADV_HUGEPAGE, _MADV_POPULATE_READ):  # The mapping's own method would hold the GIL.
-                self._libc.madvise(ctypes.c_void_p(address), ctypes.c_size_t(len(mapping)), advice)
+            place = ctypes.c_void_p(address), ctypes.c_size_t(len(mapping))
+            self._libc.madvise(*place, mmap.MADV_HUGEPAGE)  # The mapping's own method would hold the GIL.
+            is_read = not self._libc.madvise(*place, _MADV_POPULATE_READ)
+        if not is_read:  # Kernels before 5.14 reject that advice.
+            super().prefetch(descriptor, offset_bytes, size_bytes)
 
     def evict(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
         with suppress(OSError):
