@@ -10,6 +10,7 @@ __lazy_modules__ = [
     "meshmoe.cli.logs",
     "meshmoe.cli.manage.pull",
     "meshmoe.cli.starting.last_start",
+    "meshmoe.cli.starting.next_start",
     "meshmoe.library.places",
     "meshmoe.network.returning",
     "meshmoe.node.new_mesh",
@@ -54,6 +55,7 @@ from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting.api_key import keep_api_key, kept_api_key, kept_key_path
 from meshmoe.cli.starting.crashes import recording_crashes
 from meshmoe.cli.starting.last_start import dropped_flags
+from meshmoe.cli.starting.next_start import next_command_line
 from meshmoe.cli.starting.own_mesh import (
     leaving_warnings,
     note_chosen_state,
@@ -67,6 +69,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, Sock
 from meshmoe.core.files import SOCKET_NAME, at_home, cache_dir, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.process.blas import import_numpy_single_threaded
+from meshmoe.core.process.kept_sockets import inherit_sockets, local_address, pass_on_sockets, tcp_address
 from meshmoe.core.process.starting import remove_background_note, starting_note
 from meshmoe.core.process.threads import checked_thread_starts
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, limit_memory
@@ -240,6 +243,7 @@ def join(  # noqa: D103 - the help text stands above
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
         check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
         return settings, named
+    inherit_sockets([local_address(socket_path), *([] if settings.http is None else [tcp_address(*settings.http)])])
     if not (settings.insecure or new_mesh or peers):
         require_no_insecure_mesh(state)
     if (name is not None or chosen_state is not None) and not (new_mesh or peers):
@@ -297,8 +301,9 @@ def join(  # noqa: D103 - the help text stands above
             if not isinstance(cause(error), StartAgainError):
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
-            sys.orig_argv = [word for word in sys.orig_argv if word != "--new-mesh"]
+            sys.orig_argv = next_command_line()
             remove_background_note(socket_path)
+            pass_on_sockets()
             system.restart()
     return None
 

@@ -63,6 +63,12 @@ def dry_run(command: click.Command, values: dict[str, Any]) -> Any:
         return click.Command.invoke(command, context)
 
 
+def dry_run_with_flags(command: click.Command, flags: Sequence[str]) -> Any:
+    """Do what `dry_run` does for a command line, which overrides the stored settings."""
+    with command.make_context("join", list(flags), obj=_DRY_RUN) as context:
+        return command.invoke(context)
+
+
 def is_dry_run() -> bool:
     """Return whether the running command was called by `dry_run`."""
     context = click.get_current_context(silent=True)

@@ -90,6 +90,8 @@ _SECTIONS = {
 
 _COMMANDS = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
 
+_HIDDEN_COMMANDS = {"check-restart": _Lazy("meshmoe.cli.starting.checks", "check_restart", "")}
+
 _ALIASES = {"ls": "list"}
 
 _OLLAMA_COMMANDS = {
@@ -128,7 +130,7 @@ class LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a subcommand."""
-        lazy = _COMMANDS.get(_ALIASES.get(cmd_name, cmd_name))
+        lazy = _COMMANDS.get(_ALIASES.get(cmd_name, cmd_name)) or _HIDDEN_COMMANDS.get(cmd_name)
         if lazy is None:
             return None
         command = getattr(importlib.import_module(lazy.module), lazy.attribute)

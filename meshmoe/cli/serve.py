@@ -34,6 +34,7 @@ from meshmoe.cli.progress import (
     waiting,
 )
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
+from meshmoe.cli.starting.next_start import check_next_start
 from meshmoe.cli.starting.own_mesh import other_members
 from meshmoe.cli.starting.records import required_http
 from meshmoe.cli.starting.terminal import can_ask
@@ -166,6 +167,7 @@ async def _live_announced(
                 networks=settings.trusted_networks,
                 tls=settings.tls,
                 owner=owner,
+                check_start=lambda: check_next_start(settings, has_gpu=node.status().gpu is not None),
                 task_status=task_status,
             )
         api_ended.set()

@@ -6,6 +6,7 @@ __lazy_modules__ = ["psutil"]
 
 import errno
 import socket
+from collections.abc import Collection
 from contextlib import suppress
 
 import psutil
@@ -16,7 +17,7 @@ PROBE_S = 0.05
 _WILDCARDS = {"0.0.0.0": (socket.AF_INET,), "::": (socket.AF_INET, socket.AF_INET6)}
 
 
-def has_listener(host: str, port: int) -> bool:
+def has_listener(host: str, port: int, ignored_hosts: Collection[str] = ()) -> bool:
     """Return whether a program accepts connections at one of this machine's addresses; a wildcard means any of them.
 
     Binding does not show that. macOS and Windows let a wildcard and a specific address share a port, and give the
@@ -26,7 +27,7 @@ def has_listener(host: str, port: int) -> bool:
     if port and host in _WILDCARDS:
         own = (address for addresses in psutil.net_if_addrs().values() for address in addresses)
         hosts = [address.address for address in own if address.family in _WILDCARDS[host]]
-    for one in hosts:
+    for one in set(hosts).difference(ignored_hosts):
         with suppress(OSError, UnicodeError), socket.socket(socket.AF_INET6 if ":" in one else socket.AF_INET) as probe:
             probe.settimeout(PROBE_S)
             probe.bind((one, 0))  # fails for an address of another machine

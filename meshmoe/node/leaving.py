@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from typing import Protocol
 
 import trio
 
-from meshmoe.core.errors import MeshmoeError, StartAgainError
+from meshmoe.core.errors import MeshmoeError, NotReadyError, StartAgainError, cause
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.network.network import Network
 from meshmoe.node.local.registry import ModelRegistry
@@ -29,10 +29,11 @@ other node accepts any."""
 DRAIN_TIMEOUT_S = 30.0
 """How long the requests that a leaving node has accepted may go on."""
 
-_RESTART_DRAIN_S_MAX = 3600.0
-"""The same before a restart, which is never urgent, and so waits for a whole batch job."""
+_CHECK_VALID_S = 5.0
+"""A node that has waited longer for its requests checks its next start again."""
 
-_RESTART_POLL_S = 0.25
+type StartCheck = Callable[[], Awaitable[str]]
+"""Raises `MeshmoeError` if the node would not start again. Returns a warning for the user, or an empty string."""
 
 
 class _Node(Protocol):
@@ -100,20 +101,60 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
     node.stop(StartAgainError("restarting, as requested") if restarts else None)
 
 
-async def restart(node: _Node) -> AsyncIterator[LeaveProgress]:
-    """Answer the requests that a node has accepted, and then `leave` for a restart. Raises `NotReadyError`."""
-    # The node stays a full member until then, because its peers do not plan while it restarts.
-    until_s = trio.current_time() + _RESTART_DRAIN_S_MAX
-    total = node.models.accepted_count
-    while node.models.accepted_count and trio.current_time() < until_s:
-        yield LeaveProgress(node.models.accepted_count, total, "requests answered")
-        await trio.sleep(_RESTART_POLL_S)
-    if node.is_leaving or node.is_stopping:
-        raise leaving_error(node.settings.node)
-    if node.network is not None:
-        await node.network.restarts.announce()
-    async for step in leave(node, restarts=True):
-        yield step
+async def restart(node: _Node, check_start: StartCheck | None, cancelled: trio.Event) -> AsyncGenerator[LeaveProgress]:
+    """Check the next start, serve until no request runs, and then `leave` for a restart.
+
+    The node stays a full member until then, because its peers do not plan while it restarts.
+
+    Raises:
+        MeshmoeError: The node would not come back, is leaving or restarting, or ``cancelled`` was set in time.
+    """
+    accepted = node.models.accepted
+    if accepted.restart.locked():
+        raise NotReadyError(f"node {node.settings.node} is restarting already")
+
+    def require_wanted() -> None:
+        if node.is_leaving or node.is_stopping:
+            raise leaving_error(node.settings.node)
+        if cancelled.is_set():
+            raise NotReadyError("the restart has been cancelled")
+
+    async with accepted.restart:
+        try:
+            require_wanted()
+            if warning := await _check_unless_cancelled(check_start, cancelled):
+                yield LeaveProgress(0, 0, warning, is_warning=True)
+            checked_s = trio.current_time()
+            async with aclosing(accepted.drain()) as counts:
+                async for remaining, total in counts:
+                    require_wanted()
+                    yield LeaveProgress(remaining, total, "requests answered")
+            if trio.current_time() > checked_s + _CHECK_VALID_S:
+                await _check_unless_cancelled(check_start, cancelled)
+            require_wanted()
+        except BaseException:
+            accepted.resume()
+            raise
+        if node.network is not None:
+            await node.network.restarts.announce()
+        async for step in leave(node, restarts=True):
+            yield step
+
+
+async def _check_unless_cancelled(check_start: StartCheck | None, cancelled: trio.Event) -> str:
+    async def watch() -> None:
+        await cancelled.wait()
+        nursery.cancel_scope.cancel()
+
+    warning = ""
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            warning = "" if check_start is None else await check_start()
+            nursery.cancel_scope.cancel()
+    except Exception as group:
+        raise cause(group) from None
+    return warning
 
 
 def _must_wake(node: _Node) -> bool:

@@ -16,7 +16,7 @@ import logging
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -288,12 +288,14 @@ class Node(MeshModel):
         yield leaving.leave(self, restarts=False)
 
     @asynccontextmanager
-    async def restart(self) -> AsyncIterator[AsyncIterator[LeaveProgress]]:
-        """Answer the accepted requests, and stop with a `StartAgainError`. Peers keep this node's place meanwhile."""
-        if self.is_leaving or self.models.is_closed:
-            raise leaving_error(self.settings.node)
-        self.models.is_closed = True
-        yield leaving.restart(self)
+    async def restart(
+        self, check_start: leaving.StartCheck | None = None, cancelled: trio.Event | None = None
+    ) -> AsyncIterator[AsyncIterator[LeaveProgress]]:
+        """Answer the accepted requests, and stop with a `StartAgainError`. See `meshmoe.node.leaving.restart`."""
+        async with aclosing(
+            leaving.restart(self, check_start, trio.Event() if cancelled is None else cancelled)
+        ) as steps:
+            yield steps
 
     # -- messages to other nodes -------------------------------------------------------------------------------------
 

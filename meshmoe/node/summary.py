@@ -10,7 +10,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.network.network import Network
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
-from meshmoe.node.served_model import leaving_error, switching_error
+from meshmoe.node.served_model import switching_error
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.waiting import add_turn_needs
@@ -57,8 +57,8 @@ class _Node(Protocol):
 
 def refusal(node: _Node) -> MeshmoeError | None:
     """Return why a node does not serve now, or None if it does. Waking a model and taking turns are no reason."""
-    if node.phase == Phase.LEAVING or node.models.is_closed:
-        return leaving_error(node.settings.node)
+    if (departure := node.models.departure()) is not None:
+        return departure
     shared = node.shared
     shared.update()
     return shared.table.machine.refusal(

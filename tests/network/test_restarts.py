@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from meshmoe.core.errors import StartAgainError
+from meshmoe.core.errors import NotReadyError, StartAgainError
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.network import restarts
 from tests.api.support import api_of
@@ -100,7 +100,7 @@ async def test_no_expert_moves_and_no_request_fails(tiny, tmp_path, monkeypatch)
 
 @pytest.mark.slow
 @in_trio
-async def test_a_restarting_node_answers_its_queued_requests(tiny, tmp_path, monkeypatch):
+async def test_a_restarting_node_answers_its_queued_requests_and_new_ones(tiny, tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.node.leaving.DRAIN_TIMEOUT_S", 0.0)
     async with open_test_mesh(tmp_path) as mesh:
         nursery = restartable(mesh, monkeypatch)
@@ -117,12 +117,14 @@ async def test_a_restarting_node_answers_its_queued_requests(tiny, tmp_path, mon
             async with trio.open_nursery() as asking:
                 for _ in range(80):  # 48 of them get a place, and the others wait in the API's queue.
                     asking.start_soon(ask, client)
-                await until(lambda: node.models.accepted_count == 80)
+                await until(lambda: len(node.models.accepted.tickets) == 80)
                 asking.start_soon(stop_for_restart, mesh, nursery, node)
-                await until(lambda: node.refusal() is not None)
-                assert (await complete(client, "default")).status_code == 503
+                await until(node.models.accepted.restart.locked)
+                assert node.refusal() is None
+                asking.start_soon(ask, client)
+                await until(lambda: len(node.models.accepted.tickets) == 81)
                 may_generate.set()
-        assert answers == [expected] * 80
+        assert answers == [expected] * 81
 
 
 @pytest.mark.slow
@@ -138,3 +140,27 @@ async def test_a_node_that_does_not_come_back_is_replaced(tiny, tmp_path, monkey
         await until(lambda: not a.network.restarts.is_waiting)
         await mesh.settle()
         assert placement_of(mesh) == {"a": set(a.worker.model.experts)}
+
+
+@in_trio
+async def test_a_cancelled_restart_leaves_the_node_serving_and_a_refusal_names_the_restart(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.node.serving.accepted._PROGRESS_S", 0.01)
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0)
+        accepted = node.models.accepted
+        cancelled = trio.Event()
+        async with api_of(node) as (_, client), node.restart(None, cancelled) as steps:
+            with accepted.count():
+                await anext(steps)
+                assert (await complete(client, "default")).status_code == 200
+                later = accepted.count()
+                later.__enter__()
+            await anext(steps)
+            refused = await complete(client, "default")
+            assert (refused.status_code, "a is restarting" in refused.text) == (503, True)
+            assert "restarting" in str(node.refusal())
+            cancelled.set()
+            with pytest.raises(NotReadyError, match="cancelled"):
+                await anext(steps)
+            later.__exit__(None, None, None)
+            assert (await complete(client, "default")).status_code == 200

@@ -8,7 +8,8 @@
 - ``/mesh/keys`` and ``/mesh/state``: Only on the local socket. See `meshmoe.api.admin.keys`.
 - ``POST /mesh/leave``: Does the same as ``meshmoe leave``, even if the client disconnects. It streams lines of
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
-- ``POST /mesh/restart``: Does the same as ``meshmoe restart``, and streams like ``/mesh/leave``.
+- ``POST /mesh/restart``: Does the same as ``meshmoe restart``, and streams like ``/mesh/leave``. With
+  ``?cancel_on_disconnect=true``, a client that disconnects cancels it.
 - ``POST /mesh/forget``: Does the same as ``meshmoe forget``, only on the local socket. The body has the ``node``.
   One that the mesh needs is refused with ``member_needed``, or with ``force`` forgotten with a ``warning``.
 - ``POST /mesh/model``: Does the same as ``meshmoe model use``, without downloading, and needs the permission that

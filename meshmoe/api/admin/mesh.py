@@ -179,8 +179,13 @@ async def mesh_leave(request: Request) -> ASGIApp:
 
 
 async def mesh_restart(request: Request) -> ASGIApp:
-    """Answer ``POST /mesh/restart`` like `mesh_leave`. The node hands nothing over, and its process starts again."""
-    return _departure(request.app.state.service.restart)
+    """Answer ``POST /mesh/restart`` like `mesh_leave`. The node hands nothing over, and its process starts again.
+
+    With ``?cancel_on_disconnect=true``, the node keeps running if the client disconnects before it goes down.
+    """
+    cancels = request.query_params.get("cancel_on_disconnect") == "true"
+    cancelled = request.scope["state"]["connection"].gone if cancels else None
+    return _departure(partial(request.app.state.service.restart, request.app.state.check_start, cancelled))
 
 
 def _departure(depart: Callable[[], AbstractAsyncContextManager[AsyncIterator[LeaveProgress]]]) -> ASGIApp:

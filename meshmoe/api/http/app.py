@@ -73,6 +73,7 @@ from meshmoe.api.tokens import TokenizeBody, tokenize
 from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.mesh.admission.status import TokenStatus
+from meshmoe.node.leaving import StartCheck
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
 from meshmoe.node.serving.key_usage import UsageBook
@@ -92,6 +93,7 @@ def build_app(
     needs_key: bool = False,
     chats: ChatKeeper | None = None,
     people: People | None = None,
+    check_start: StartCheck | None = None,
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -106,6 +108,7 @@ def build_app(
         needs_key: Whether requests over TCP need one of the mesh's keys, if there is no ``api_key``.
         chats: The web page's chats, which the caller runs.
         people: Applies the mesh's keys to those chats. The caller runs it too.
+        check_start: Checks the node's next start before a restart.
     """
     unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
     assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
@@ -123,6 +126,7 @@ def build_app(
     app.state.owner = owner or OwnerAccess()
     app.state.chats = chats or ChatKeeper(None)
     app.state.people = people
+    app.state.check_start = check_start
     app.state.usage = getattr(service, "usage", None) or UsageBook()
     app.state.request_queue = _request_queue(service)
     app.state.vector_queue = VectorQueue()

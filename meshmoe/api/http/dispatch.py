@@ -93,7 +93,9 @@ class _ModelRoute:
         caller = caller_of(request)
         log_level = logging.INFO if caller.has_named_key else logging.DEBUG
         metering = request.app.state.usage.request(caller.id, caller.name, scope["path"], log_level)
-        with registry_of(request).accepted(), metering as state.meter:
+        if (departure := registry_of(request).departure()) is not None:
+            raise departure
+        with registry_of(request).accepted.count(), metering as state.meter:
             if preamble is None or state.forwarded is not None:
                 await self._answer_in_turn(request, fields, send)
             else:

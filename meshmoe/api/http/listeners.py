@@ -25,6 +25,7 @@ from meshmoe.api.http.local_port import listening_port
 from meshmoe.core.errors import ConfigError, SocketInUseError
 from meshmoe.core.files import check_length, decode_text, prepare_directory
 from meshmoe.core.local_socket import uses_port
+from meshmoe.core.process.kept_sockets import is_kept, kept_listener, local_address, tcp_address
 from meshmoe.core.system import system
 from meshmoe.core.tcp import has_listener
 
@@ -42,7 +43,7 @@ _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^\s/?#@]+")
 
 @contextmanager
 def listening_unix_socket(path: Path) -> Iterator[socket.socket]:
-    """Listen on a Unix socket at ``path`` with mode 0600. The file is removed on exit unless it has been replaced.
+    """Listen on a Unix socket at ``path`` with mode 0600. The file is removed on exit, unless it is replaced or kept.
 
     Raises:
         ConfigError: The path cannot be used; the message says why and what to do.
@@ -57,15 +58,18 @@ def listening_unix_socket(path: Path) -> Iterator[socket.socket]:
             yield listener
         return
     with _locked(path.parent):
-        _clear(path)
-        listener = _listen(path)
+        if is_kept(local_address(path)) and path.is_socket():
+            listener = kept_listener(local_address(path))
+        else:
+            _clear(path)
+            listener = _listen(path)
     made = path.lstat()
     try:
         yield listener
     finally:
         with suppress(OSError), _locked(path.parent):
             now = path.lstat()
-            if (now.st_dev, now.st_ino) == (made.st_dev, made.st_ino):
+            if (now.st_dev, now.st_ino) == (made.st_dev, made.st_ino) and not is_kept(local_address(path)):
                 path.unlink()
         listener.close()
 
@@ -188,6 +192,8 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
         ConfigError: The host is not allowed, or the port is taken or not allowed.
     """
     host, port = parse_http_address(f"[{host}]:{port}", keyed=keyed)
+    if is_kept(tcp_address(host, port)):
+        return kept_listener(tcp_address(host, port))
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         if has_listener(host, port):

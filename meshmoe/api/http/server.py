@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -44,11 +44,20 @@ from meshmoe.api.http.owner import OwnerAccess
 from meshmoe.api.http.page_address import is_page_at_api, listen_for_page
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.local_socket import LOOPBACK, find_port, uses_port
+from meshmoe.core.process.kept_sockets import (
+    keep_connection,
+    keep_listener,
+    local_address,
+    take_connections,
+    tcp_address,
+)
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.network.key_directory import KeyDirectory
+from meshmoe.node.leaving import StartCheck
 from meshmoe.node.node import Node
+from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
 
@@ -73,6 +82,8 @@ SOCKET_CHECK_S = 2.0
 
 _HANG_UP_CHECK_S = 0.1
 """How often to check whether a client that has half-closed its connection still waits for the response."""
+
+_ADMIN_POST = b"POST /mesh/"
 
 _FULL_BODY = b'{"error":{"message":"this node has too many connections: try again","type":"rate_limit_error"}}'
 _FULL = (
@@ -100,6 +111,7 @@ async def serve_api(
     networks: Collection[Network] = (),
     tls: ssl.SSLContext | None = None,
     owner: OwnerAccess | None = None,
+    check_start: StartCheck | None = None,
     task_status: trio.TaskStatus[ApiAddresses] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the API until cancelled.
@@ -117,6 +129,7 @@ async def serve_api(
         networks: Networks whose machines may use the inference routes without the key.
         tls: Makes the TCP listener speak HTTPS.
         owner: Lets the caller open the page's own port, which is otherwise opened when ``meshmoe open`` asks for it.
+        check_start: Checks the node's next start, if this process can restart. Its sockets then outlast a restart.
         task_status: Receives the addresses once they are open.
 
     Raises:
@@ -124,6 +137,7 @@ async def serve_api(
     """
     with ExitStack() as stack:
         local = stack.enter_context(listening_unix_socket(socket_path))
+        listening = {local_address(socket_path): stack.enter_context(local.dup())}  # trio closes the original
         listeners = []
         http_address = None
         state_dir = service.settings.state_dir if isinstance(service, Node) else None
@@ -131,6 +145,7 @@ async def serve_api(
         if http is not None:
             keyed = api_key is not None or bool(networks) or isinstance(service, Node)
             port = stack.enter_context(listen_http(*http, keyed=keyed))
+            listening[tcp_address(*http)] = stack.enter_context(port.dup())
             listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
             http_address = port.getsockname()[:2]
         if isinstance(service, Node):
@@ -139,7 +154,7 @@ async def serve_api(
             )
         owner = owner or OwnerAccess(state_dir)
         owner.url = _page_url_at_api(state_dir, http_address, has_tls=tls is not None)
-        server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key)
+        server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key, check_start=check_start)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.chats.run)
             handlers = await nursery.start(server.host_handlers)
@@ -148,6 +163,8 @@ async def serve_api(
             nursery.start_soon(owner.run)
             nursery.start_soon(server.people.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
+            for kept in take_connections():
+                handlers.start_soon(partial(server.handle_kept, kept, tls))
             try:
                 task_status.started(ApiAddresses(socket_path, http_address))
                 if listeners:
@@ -156,6 +173,7 @@ async def serve_api(
                 await server.serve_local(local, socket_path, handlers)
             finally:
                 owner.open_port = None
+                server.keep_sockets(listening)
                 server.stopping.set()
 
 
@@ -178,7 +196,9 @@ class _Server:
         owner: OwnerAccess | None = None,
         *,
         needs_key: bool = False,
+        check_start: StartCheck | None = None,
     ) -> None:
+        self._accepted = service.models.accepted if check_start is not None and not uses_port() else None
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
         self.chats = ChatKeeper(None if owner is None else owner.state_dir, getattr(service, "deleted_chats", None))
@@ -196,6 +216,7 @@ class _Server:
             needs_key=needs_key,
             chats=self.chats,
             people=self.people,
+            check_start=check_start,
         )
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
@@ -250,6 +271,23 @@ class _Server:
                     await _deletion(path)
                     nursery.cancel_scope.cancel()
 
+    def keep_sockets(self, listening: Mapping[str, socket.socket]) -> None:
+        """Close some listeners. If the node is restarting, leave them and the waiting clients to the next process."""
+        is_restarting = self._accepted is not None and self._accepted.is_paused
+        for address, listener in listening.items():
+            if is_restarting:
+                keep_listener(address, listener)
+            listener.close()
+        for connection, server in self._connections.items():
+            if is_restarting and server.is_between_requests:
+                keep_connection(connection.socket.fileno())
+                connection.abort()
+
+    async def handle_kept(self, kept: socket.socket, tls: ssl.SSLContext | None) -> None:
+        """Serve a connection that the previous process has left."""
+        stream = trio.SocketStream(trio.socket.from_stdlib_socket(kept))
+        await self.handle(stream, tls=None if kept.family == socket.AF_UNIX else tls)
+
     async def _cut_off(self, nursery: trio.Nursery) -> None:
         if self._connections:
             with trio.move_on_after(STOP_GRACE_S):
@@ -283,7 +321,9 @@ class _Server:
                 return
             del self._connections[idle]
             idle.abort()
-        server = self._connections[connection] = Http1Server(self._app, self._config, self._context, connection)
+        accepted = None if on_page_port or tls is not None else self._accepted
+        server = Http1Server(self._app, self._config, self._context, connection, accepted)
+        self._connections[connection] = server
         try:
             await self._bursts.wait_for_turn(stream.socket)
             await server.run()
@@ -378,6 +418,12 @@ class Connection:
             raise
         return data
 
+    async def peek(self, bytes_max: int) -> bytes:
+        """Wait for data or the end of the stream, and leave it unread. `receive_some` reports errors."""
+        with suppress(OSError, trio.ClosedResourceError):
+            return await self.socket.recv(bytes_max, socket.MSG_PEEK)
+        return b""
+
     def hung_up(self) -> bool:
         """Return whether the client has closed both directions. Over TCP this shows only after a write."""
         return (number := self.socket.fileno()) < 0 or system.has_hung_up(number)
@@ -422,11 +468,21 @@ class Http1Protocol(H11Protocol):
 class Http1Server(TCPServer):
     """Serves one connection until it is closed."""
 
-    def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
+    def __init__(
+        self,
+        app: ASGIWrapper,
+        config: Config,
+        context: WorkerContext,
+        connection: Connection,
+        accepted: AcceptedRequests | None = None,
+    ) -> None:
+        """While ``accepted`` is paused, a request for a model stays unread, so that the next process can answer it."""
         # Requests find this in their scope.
         state = {"over_tcp": not connection.is_local, "on_page_port": connection.on_page_port, "connection": connection}
         super().__init__(app, config, context, state, connection)  # type: ignore[arg-type]  # typed as TLS needlessly
         self._connection = connection
+        self._accepted = accepted
+        self._has_read_nothing = accepted is not None
 
     async def run(self) -> None:
         """Read and answer requests. Differs from the inherited method in the protocol class and in how reading ends."""
@@ -485,7 +541,7 @@ class Http1Server(TCPServer):
     async def _read_data(self) -> None:
         """Read until the client stops sending. It may still wait for its response, as ``nc -N`` does."""
         try:
-            while data := await self._connection.receive_some(MAX_RECV):
+            while data := await self._receive():
                 await self.protocol.handle(RawData(data))
             if self._connection.is_encrypted:
                 raise trio.BrokenResourceError  # the end of a TLS stream is the end of both directions
@@ -496,6 +552,21 @@ class Http1Server(TCPServer):
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
         self._connection.gone.set()
+
+    async def _receive(self) -> bytes:
+        if self._accepted is not None:
+            self._has_read_nothing = True
+            start = await self._connection.peek(len(_ADMIN_POST))
+            if self._accepted.is_paused and not self.answering and start.startswith(b"POST ") and start != _ADMIN_POST:
+                await self.idle_task.stop()
+                await self._accepted.wait_resumed()
+            self._has_read_nothing = False
+        return await self._connection.receive_some(MAX_RECV)
+
+    @property
+    def is_between_requests(self) -> bool:
+        """Whether another process could go on with the connection."""
+        return self._has_read_nothing and not self.answering and not self._connection.gone.is_set()
 
     @property
     def answering(self) -> bool:

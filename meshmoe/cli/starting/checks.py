@@ -1,27 +1,42 @@
-"""Runs the checks that ``meshmoe join`` makes with the stored settings, and starts nothing.
+"""Runs the checks that ``meshmoe join`` makes, for ``doctor`` and before a restart, and starts nothing.
 
-Each step calls the code that a start runs. Only caches are written. A model that has yet to be downloaded is not
-checked. A large one is opened but not loaded if it has never been hashed, or if free memory is short.
+Each step calls the code that a start runs. Only caches are written, but a restart downloads its model first. A large
+model is opened but not loaded if it has never been hashed, or if free memory is short.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import os
+import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import click
+import msgspec
+import psutil
 import trio
+from rich.console import Console
 
+from meshmoe.api.http.listeners import listening_unix_socket
 from meshmoe.cli.failures import import_torch
-from meshmoe.cli.join import check_places, join
-from meshmoe.cli.join_options import dry_run
+from meshmoe.cli.join import check_places, check_ports, join
+from meshmoe.cli.join_options import dry_run, dry_run_with_flags
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.next_start import CHECK_COMMAND, RunningNode
+from meshmoe.cli.starting.own_mesh import require_no_insecure_mesh
+from meshmoe.cli.starting.records import required_http
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.messages import Lane
 from meshmoe.core.resources import memory
+from meshmoe.core.tcp import has_listener
 from meshmoe.library.history import read_history
-from meshmoe.network.addresses import local_addresses
+from meshmoe.mesh.memory.division import holdable_bytes
+from meshmoe.network.addresses import WILDCARDS, local_addresses
 from meshmoe.network.reachability import check_peers
 from meshmoe.network.returning import is_returning
 from meshmoe.state.paths import is_running, own_state, was_member
@@ -47,24 +62,83 @@ def check_start(socket_path: Path, *, has_node: bool, ports: bool) -> None:
     settings, model = dry_run(join, checked_settings(join.params) | {"socket_path": socket_path})
     if has_node:
         return
-    state = settings.state_dir
-    if is_running(state):
-        with own_state(state, socket_path):  # raises, and names the node that runs there
-            pass
+    _require_free_state(settings)
     check_places(settings if ports else dataclasses.replace(settings, http=None, listen=(settings.listen[0], 0)))
-    if not settings.insecure:
-        _check_key(state)
-    if ports and settings.peers and not is_returning(settings):
-        host, port = settings.listen
-        own = {(own, port or DEFAULT_PORT) for own in (host, *(one.host for one in local_addresses()))}
-        trio.run(partial(check_peers, settings.node, settings.peers, own, member=was_member(state)))
+    if ports:
+        _check_peers(settings)
     if settings.device not in ("auto", "cpu"):
         _check_gpus(settings.device)
+    _check_files(settings, model)
+
+
+@click.command(CHECK_COMMAND, hidden=True, context_settings={"ignore_unknown_options": True}, add_help_option=False)
+@click.argument("flags", nargs=-1, type=click.UNPROCESSED)
+def check_restart(flags: tuple[str, ...]) -> None:
+    """Fail as ``meshmoe join`` would once the running node has stopped. See `meshmoe.cli.starting.next_start`."""
+    running = msgspec.json.decode(sys.stdin.buffer.read(), type=RunningNode)
+    settings, model = dry_run_with_flags(join, flags)
+    if not (settings.insecure or settings.peers):
+        require_no_insecure_mesh(settings.state_dir)
+    if os.fsencode(settings.state_dir.absolute()) != running.state_dir:
+        _require_free_state(settings)
+    if os.fsencode(settings.socket_path.absolute()) != running.socket_path:
+        with listening_unix_socket(settings.socket_path):
+            pass
+    _check_next_ports(settings, running.addresses)
+    _check_peers(settings)
+    if settings.device not in ("auto", "cpu", running.device):
+        _check_gpus(settings.device)
+    import_torch()
+
+    path = fetched(model, Console(stderr=True, quiet=True), asked=settings.model_asked)
+    _check_files(settings, path, needs_capacity=not running.has_gpu)
+
+
+def _require_free_state(settings: NodeSettings) -> None:
+    if is_running(settings.state_dir):
+        with own_state(settings.state_dir, settings.socket_path):  # raises, and names the node that runs there
+            pass
+
+
+def _check_next_ports(settings: NodeSettings, held: Sequence[tuple[str, int]]) -> None:
+    """Check the ports of ``--http`` and ``--listen``, apart from the addresses that the running node has ``held``."""
+
+    def to_bind(host: str, ports: range, flag: str) -> tuple[str, int]:
+        """Return an address as it is, or with port 0 if the running node is in the way of binding it."""
+        if not any(port in ports for _, port in held):
+            return host, ports[0]
+        for port in ports:
+            own_hosts = {own_host for own_host, own_port in held if own_port == port}
+            if own_hosts.isdisjoint(WILDCARDS) and has_listener(host, port, own_hosts):
+                raise ConfigError(f"port {port} of {host} is in use: give another with {flag}")
+        return host, 0
+
+    listen_host, listen_port = settings.listen
+    lane_ports = range(listen_port, listen_port + len(Lane)) if listen_port else range(1)
+    http = required_http(settings)
+    if http is not None and listen_port and http[1] in lane_ports:
+        raise ConfigError(f"port {http[1]} is one of the three of --listen: give another with --http")
+    http = http and to_bind(http[0], range(http[1], http[1] + 1), "--http")
+    check_ports(http, to_bind(listen_host, lane_ports, "--listen"))
+
+
+def _check_peers(settings: NodeSettings) -> None:
+    if settings.peers and not is_returning(settings):
+        host, port = settings.listen
+        own = {(own, port or DEFAULT_PORT) for own in (host, *(one.host for one in local_addresses()))}
+        trio.run(partial(check_peers, settings.node, settings.peers, own, member=was_member(settings.state_dir)))
+
+
+def _check_files(settings: NodeSettings, model: Path | str | None, *, needs_capacity: bool = False) -> None:
+    """Check the node's key and its model. With ``needs_capacity``, the RAM must suffice to take part in serving it."""
+    state = settings.state_dir
+    if not settings.insecure:
+        _check_key(state)
     has_company = not settings.insecure and len(member_keys(state)) > 1
     needs_own_files = not has_company and not settings.peers and any(one.path for one in read_history(state).models)
     if isinstance(model, Path) or (model is None and needs_own_files):
         with suppress(_NotHashedError):
-            _check_model(dataclasses.replace(settings, model=model), has_company=has_company)
+            _check_model(dataclasses.replace(settings, model=model), has_company, needs_capacity)
 
 
 def _check_key(state: Path) -> None:
@@ -88,14 +162,16 @@ def _check_gpus(device: str) -> None:
         raise ConfigError(f"--device {device} finds no GPU that can be used: omit it, or use --device cpu")
 
 
-def _check_model(settings: NodeSettings, *, has_company: bool) -> None:
+def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool) -> None:
     """Choose and open the model as a starting node does, and load its trunk on trial."""
     import_torch()
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+    from meshmoe.library.needs import needs_of
     from meshmoe.node.arrival import Arrival
     from meshmoe.node.switch.driver import SwitchDriver
     from meshmoe.sharing.drivers.custody.file import CustodyFile
     from meshmoe.sharing.weights.source import load_for_node
+    from meshmoe.state.offers import memory_offer
 
     class Unrecorded(SwitchDriver):
         """Leaves the node's history as it is."""
@@ -119,6 +195,9 @@ def _check_model(settings: NodeSettings, *, has_company: bool) -> None:
             is_member=not settings.peers or is_returning(settings),
             has_company=has_company,
         )
+        if arrival.own is not None and needs_capacity:
+            offer = memory_offer(settings, max(0, memory().total_bytes - psutil.Process().memory_info().rss))
+            holdable_bytes(offer, needs_of(arrival.own.source, settings.weights, settings.dtype))
         # A trial needs the whole trunk in RAM, which a start does not.
         if arrival.own is not None and 2 * arrival.own.source.trunk_bytes < memory().available_bytes:
             load_for_node(settings, arrival.own, trial=True)

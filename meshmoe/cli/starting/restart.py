@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from rich.console import Console
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.progress import Step, showing, steps
-from meshmoe.cli.starting.background import is_up, settings_of
+from meshmoe.cli.starting.background import is_up
 from meshmoe.cli.starting.crashes import LOG_FILE
 from meshmoe.cli.starting.terminal import node_runs
 from meshmoe.core.errors import MeshmoeError, NoNodeError, raise_if_error
@@ -34,17 +35,18 @@ _SILENT_S_MAX = 20.0
 def restart(socket_path: Path) -> None:
     """Restart this machine's node, to apply new settings or an upgrade.
 
-    It first answers its running and queued requests. It keeps its flags, and moves no weights.
+    The node first checks that it would start again. It serves until its running requests have ended, and Ctrl-C cancels
+    the restart until then. New requests then wait for the next process, except on Windows. It keeps its flags and its
+    environment, and moves no weights.
     """
     client = NodeClient(socket_path)
-    settings, _ = settings_of(socket_path)  # A node with invalid settings would not come back.
+    log_path = Path(os.fsdecode(client.get("/mesh/state"))) / LOG_FILE
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     asked_s = time.monotonic()
-    with console.status("waiting for running requests") as spinner:
-        _ask_to_restart(client, spinner.update)
+    with console.status("checking the next start") as spinner:
+        _ask_to_restart(client, spinner.update, console)
     status = _wait_until_back(client, asked_s, console)
     if status is None:
-        log_path = settings.state_dir / LOG_FILE
         reason = last_error(log_path) or "see its terminal, or the log of its service"
         raise MeshmoeError(f"the node has stopped, and does not start again: {reason}")
     click.echo(f"{status.node} has restarted, and runs meshmoe {status.software}")
@@ -52,19 +54,22 @@ def restart(socket_path: Path) -> None:
         click.echo(f"the mesh's model is not served yet: {status.serving.reason}", err=True)
 
 
-def _ask_to_restart(client: NodeClient, show: Callable[[str], None]) -> None:
-    with client.post("/mesh/restart") as lines:
+def _ask_to_restart(client: NodeClient, show: Callable[[str], None], console: Console) -> None:
+    with client.post("/mesh/restart?cancel_on_disconnect=true") as lines:
         for line in lines:
             step = msgspec.json.decode(line)
             raise_if_error(step)
             if step.get("remaining"):
                 show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
+            elif step.get("is_warning"):
+                console.print(f"warning: {step['text']}", style="yellow", markup=False)
 
 
 def _wait_until_back(client: NodeClient, asked_s: float, console: Console) -> NodeStatus | None:
     """Return the new process's status once it has loaded its weights, or None if it has ended."""
     seen_s = time.monotonic()
     with showing(console) as show:
+        show([Step("restarting this machine's node")])  # The first request waits for the next process.
         while time.monotonic() < seen_s + _SILENT_S_MAX:
             if node_runs(client.socket_path):
                 seen_s = time.monotonic()

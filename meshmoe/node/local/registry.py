@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -28,6 +28,7 @@ from meshmoe.node.local.selecting import ModelSelector
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.local.usage import read_usage
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
+from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.driver import Reserve
@@ -47,7 +48,7 @@ class ModelRegistry(ModelSelector):
         spreading: Shares bursts with the peers that have the same model; None until `run` has started.
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
-        is_closed: Whether it accepts no further requests, because the node is about to restart.
+        accepted: The requests for any model that run or wait.
         changing: Held while a request creates or deletes a model.
     """
 
@@ -59,8 +60,7 @@ class ModelRegistry(ModelSelector):
         shared: SharedDriver | None = None,
     ) -> None:
         super().__init__(mesh, host, switcher, shared)
-        self._accepted = 0
-        self.is_closed = False
+        self.accepted = AcceptedRequests()
         self.changing = trio.Lock()
         self.table.on_change = self.announce
         self.spreading: Spreading | None = None
@@ -104,25 +104,13 @@ class ModelRegistry(ModelSelector):
 
     # -- using a model -----------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def accepted(self) -> Iterator[None]:
-        """Count a request for any model, which `drain` then waits for, for the duration of the block.
-
-        Raises:
-            NotReadyError: The node is leaving.
-        """
-        if self.host is not None and (self.is_closed or self.host.phase == "leaving"):
-            raise leaving_error(self.host.settings.node)
-        self._accepted += 1
-        try:
-            yield
-        finally:
-            self._accepted -= 1
-
-    @property
-    def accepted_count(self) -> int:
-        """The number of `accepted` requests that run or wait."""
-        return self._accepted
+    def departure(self) -> NotReadyError | None:
+        """Return the error for a new request if the node is about to restart, or is leaving."""
+        if self.host is None:
+            return None
+        if self.accepted.is_paused:
+            return NotReadyError(f"node {self.host.settings.node} is restarting: try again in a moment")
+        return leaving_error(self.host.settings.node) if self.host.phase == "leaving" else None
 
     @asynccontextmanager
     async def use(
@@ -239,7 +227,7 @@ class ModelRegistry(ModelSelector):
     async def drain(self, timeout_s: float) -> None:
         """Wait until the `accepted` requests have been answered, by whichever node, and unload all models."""
         with trio.move_on_after(timeout_s):
-            while self._accepted or (self.forwarding and not self.forwarding.is_idle):  # noqa: ASYNC110 - once
+            while self.accepted.tickets or (self.forwarding and not self.forwarding.is_idle):  # noqa: ASYNC110 - once
                 await trio.sleep(_DRAIN_POLL_S)
             await self.table.drain()
 

@@ -1,14 +1,21 @@
-"""``meshmoe restart`` on each node of a mesh in turn, while the others answer requests."""
+"""``meshmoe restart`` fails no request, and never stops a node that would not come back."""
 
+import os
+import socket
 import sys
+import time
+from types import SimpleNamespace
 
+import httpx2
 import pytest
 import trio
 
+from meshmoe.cli.starting import checks, next_start
+from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE
+from meshmoe.core.system.base import BACKGROUND_VARIABLE
 from meshmoe.lab.local_mesh import open_local_mesh
-
-pytestmark = pytest.mark.soak
+from tests.transport.support import free_port
 
 ASKED = {"model": "default", "prompt": "The mesh is", "max_tokens": 24, "temperature": 0, "ignore_eos": True}
 
@@ -27,6 +34,7 @@ def stored_experts(directory):
     return set(directory.glob("*/state/models/*/experts/*"))
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(sys.platform == "win32", reason="the restarted process would have another id")
 @pytest.mark.parametrize(("files", "capacity"), [("on one node", "75%"), ("on all nodes", "50%")])
 def test_restarts_apply_settings_move_no_expert_and_fail_no_request(tmp_path, tiny, files, capacity):
@@ -78,3 +86,94 @@ def test_restarts_apply_settings_move_no_expert_and_fail_no_request(tmp_path, ti
                     assert (custody["given"], custody["taken"]) == migrations[other]
 
     trio.run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows keeps no sockets across a restart")
+def test_a_lone_node_refuses_a_restart_that_would_strand_it_and_holds_requests_during_one(tmp_path, tiny):
+    settings = tmp_path / "settings.toml"
+    port = free_port(1)
+    http = f'http = "127.0.0.1:{port}"\n'
+    settings.write_text(http)
+    environment = {NO_SETTINGS_VARIABLE: "", "MESHMOE_SETTINGS": str(settings)}
+
+    async def restart(node):
+        words = [sys.executable, "-m", "meshmoe", "restart", "--socket", node.socket_path]
+        done = await trio.run_process(words, capture_stdout=True, capture_stderr=True, check=False)
+        return done.returncode, (done.stdout + done.stderr).decode()
+
+    async def keep_asking(client, expected, is_over):
+        async with client:
+            while not is_over.is_set():
+                response = await client.post("/v1/completions", json=ASKED | {"meshmoe": {"token_ids": True}})
+                if response.status_code != 200:  # It was being read at the moment when the node paused.
+                    assert "is restarting" in response.text
+                    refusals.append(response.text)
+                else:
+                    assert response.json()["choices"][0]["meshmoe"]["token_ids"] == expected
+                await trio.sleep(0.1)
+
+    async def main():
+        async with open_local_mesh(tmp_path) as mesh:
+            node = mesh.add("a", "--threads", "1", environment=environment)
+            node.prefix = ["env"]
+            node.start("--model", str(tiny()))
+            await mesh.wait_serving()
+            expected = await tokens_of(node)
+            with socket.create_server(("127.0.0.1", 0)) as other:
+                taken = other.getsockname()[1]
+                for text, problem in {
+                    f'http = "127.0.0.1:{taken}"\n': f"port {taken} of 127.0.0.1 is in use",
+                    f"{http}api-key-file = '{tmp_path}/gone'\n": "gone",
+                }.items():
+                    settings.write_text(text)
+                    code, said = await restart(node)
+                    assert (bool(code), "a keeps running" in said, problem in said) == (True, True, True), said
+                    assert await tokens_of(node) == expected
+            settings.write_text(f'{http}served-model-name = ["renamed"]\n')
+            is_over = trio.Event()
+            async with trio.open_nursery() as asking:
+                over_tcp = httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=120, trust_env=False)
+                for client in (node.client(), over_tcp):
+                    asking.start_soon(keep_asking, client, expected, is_over)
+                code, said = await restart(node)
+                is_over.set()
+            assert (code, "has restarted" in said) == (0, True), said
+            assert len(refusals) <= 2, "at most one of each client"
+            await node.complete(ASKED | {"model": "renamed"})
+
+    refusals = []
+    trio.run(main)
+
+
+def test_only_the_running_nodes_own_ports_are_no_obstacle(tmp_path):
+    first = free_port(5)
+
+    def check(http_port, listen_port):
+        places = {"http": ("127.0.0.1", http_port), "listen": ("127.0.0.1", listen_port), "state_dir": tmp_path}
+        checks._check_next_ports(SimpleNamespace(**places), [own.getsockname()])
+
+    with socket.create_server(("127.0.0.1", first)) as own, socket.create_server(("127.0.0.1", first + 1)):
+        check(first, first + 2)
+        check(0, None)
+        for http_port, listen_port, problem in (
+            (first + 1, first + 2, f"port {first + 1} of 127.0.0.1 is in use: give another with --http"),
+            (0, first, f"port {first + 1} of 127.0.0.1 is in use: give another with --listen"),
+            (0, first + 1, "another program has it"),
+            (first + 3, first + 2, "one of the three of --listen"),
+        ):
+            with pytest.raises(ConfigError, match=problem):
+                check(http_port, listen_port)
+
+
+def test_a_changed_file_of_variables_gets_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr(next_start.Path, "home", lambda: tmp_path)
+    monkeypatch.setenv(BACKGROUND_VARIABLE, "1")
+    assert next_start._environment_warning() == ""
+    file = tmp_path / ".config" / "meshmoe.env"
+    file.parent.mkdir()
+    file.touch()
+    os.utime(file, (0, 0))
+    assert next_start._environment_warning() == ""
+    os.utime(file, (time.time() + 60,) * 2)
+    assert "systemctl --user restart meshmoe" in next_start._environment_warning()
