@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Literal
@@ -29,6 +30,7 @@ from meshmoe import __version__
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join_options import join_parameters
+from meshmoe.cli.manage.served import status_if_running
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.checks import check_start
@@ -37,16 +39,17 @@ from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.process.starting import crash_log
-from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
+from meshmoe.core.resources import DESCRIPTORS_MIN, NODE_BYTES, descriptor_limit, memory
 from meshmoe.core.system import InterfaceKind, UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.native.cuda import CudaGpu, gpu_count
 from meshmoe.native.gpu import RESERVE_BYTES_MIN, GpuError
 from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.network.addresses import everywhere, local_addresses
-from meshmoe.state.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
+from meshmoe.state.settings import DEFAULT_PORT, auto_threads_max
 from meshmoe.status.schema import DIRECT, NodeStatus, PeerStatus
 from meshmoe.status.slowdowns import paging_note
 
@@ -54,8 +57,6 @@ _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", 
 
 
 _MEMORY_BYTES_MIN = 768 << 20
-_TORCH_BYTES = 300 << 20
-"""The memory that a node takes before it loads a model."""
 DISK_BYTES_MIN = 1 << 30
 _FILES_MIN = 1024
 """A node with 50 peers uses about 500 file descriptors."""
@@ -182,7 +183,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     yield _software()
     yield _cpu()
     yield from _gpus()
-    yield _memory()
+    yield _memory(socket_path)
     yield from _settings()
     yield from _directories(socket_path)
     yield _files()
@@ -312,15 +313,23 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
     return Finding(_GPU, "ok", words, advice)
 
 
-def _memory() -> Finding:
-    found = memory()
-    words = f"{format_size(found.available_bytes)} available of {format_size(found.total_bytes)}"
-    if found.total_bytes < psutil.virtual_memory().total:
+def _memory(socket_path: Path | None = None) -> Finding:
+    """Describe the memory of the node that runs at a socket, or else of one that would start now."""
+    total_bytes, free_bytes = memory()
+    with suppress(MeshmoeError):
+        status = None if socket_path is None else status_if_running(socket_path)
+        if status is not None and status.peers and (own := status.peers[0]).memory_offer is not None:
+            total_bytes = own.ram_bytes
+            free_bytes = own.memory_offer.free_bytes
+    words = f"{format_size(free_bytes)} available of {format_size(total_bytes)}"
+    if total_bytes < system.memory().total_bytes:
+        words += ", which is the limit of --memory"
+    elif total_bytes < psutil.virtual_memory().total:
         words += ", which is the limit of this container or service"
-    words += f"; experts can use {format_size(auto_capacity_bytes(0))} minus the size of the trunk"
-    if found.available_bytes < _MEMORY_BYTES_MIN:
-        advice = f"stop other programs, or raise the limit; torch alone takes {format_size(_TORCH_BYTES)}"
-        return Finding("memory", "fail" if found.total_bytes < _TORCH_BYTES else "note", words, advice)
+    words += f"; experts can use {format_size(MemoryOffer(free_bytes).usable_bytes)} minus the size of the trunk"
+    if free_bytes < _MEMORY_BYTES_MIN:
+        advice = f"stop other programs, or raise the limit; a node without a model takes {format_size(NODE_BYTES)}"
+        return Finding("memory", "fail" if total_bytes < NODE_BYTES else "note", words, advice)
     return Finding("memory", "ok", words)
 
 

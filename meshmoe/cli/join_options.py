@@ -245,7 +245,9 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         click.option(
             "--memory",
             metavar="SIZE",
-            help="The most RAM for this node and all its models. It sizes them as on a machine with that much.",
+            help="The most RAM for this node and all its models. It sizes them as on a machine with that much, "
+            "whatever other nodes run there, and `show`, `doctor` and `plan` judge by it. A large request waits for "
+            "memory, and gets a 429 if none is freed for 30 s.",
         ),
         click.option(
             "--local-memory",

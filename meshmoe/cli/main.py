@@ -5,6 +5,8 @@ Subcommands are imported when they are called, because some of them need torch, 
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.core.resources", "meshmoe.core.units"]
+
 import atexit
 import importlib
 import os
@@ -20,6 +22,10 @@ from click.exceptions import NoArgsIsHelpError
 
 from meshmoe import __version__
 from meshmoe.cli.failures import guarded
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import read_settings
+from meshmoe.core.resources import limit_memory
+from meshmoe.core.units import parse_size
 
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # its warnings are meant for model authors
 # If OMP_PROC_BIND, OMP_PLACES or GOMP_CPU_AFFINITY asks for it, importing torch pins the thread to one core. All later
@@ -183,8 +189,16 @@ class LazyGroup(click.Group):
 
 @click.group(cls=LazyGroup, help=_HELP, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="meshmoe", message="%(prog)s %(version)s")
-def cli() -> None:
-    """The group itself does nothing."""
+@click.pass_context
+def cli(context: click.Context) -> None:
+    """Have a command judge this machine by the setting ``memory``, as its node will."""
+    if context.invoked_subcommand in _SECTIONS["For developers"]:
+        return
+    with suppress(ConfigError):  # The commands that need valid settings report them.
+        for setting in read_settings():
+            if setting.key == "memory":
+                limit_memory(parse_size(str(setting.value)), is_node=False)
+                context.call_on_close(lambda: limit_memory(None))
 
 
 def main() -> None:

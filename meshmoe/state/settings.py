@@ -14,12 +14,9 @@ import psutil
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.config import Capacity, LinkShape, Profile
 from meshmoe.core.ids import NodeId, node_id
-from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
-from meshmoe.mesh.memory.division import expert_memory_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait for
     from ipaddress import IPv4Network, IPv6Network
@@ -183,11 +180,6 @@ def capacity_of(flag: Capacity | None, profile: Profile | None) -> Capacity | No
 
 
 # -- this machine's resources ------------------------------------------------------------------------------------------
-
-
-def auto_capacity_bytes(trunk_bytes: int, loaded_bytes: int = 0) -> int:
-    """Return the memory that experts may use beside the trunk, of which ``loaded_bytes`` are in memory already."""
-    return expert_memory_bytes(MemoryOffer(memory().available_bytes + loaded_bytes), ModelNeeds(trunk_bytes, 0, 0, 0))
 
 
 def auto_threads() -> int:

@@ -39,6 +39,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "kv-cache-disk": lambda text: text == "off" or parse_size(text),
     "listen": lambda text: parse_address(text, "--listen", port_min=0),
     "local-memory": lambda text: text == "off" or parse_size(text),
+    "memory": parse_size,
     "name": node_id,
     "peer": parse_peer,
     "trust-network": parse_network,

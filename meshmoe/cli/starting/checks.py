@@ -17,7 +17,6 @@ from pathlib import Path
 
 import click
 import msgspec
-import psutil
 import trio
 from rich.console import Console
 
@@ -32,7 +31,7 @@ from meshmoe.cli.starting.own_mesh import require_no_insecure_mesh
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.messages import Lane
-from meshmoe.core.resources import memory
+from meshmoe.core.resources import NODE_BYTES, memory
 from meshmoe.core.tcp import has_listener
 from meshmoe.library.history import read_history
 from meshmoe.mesh.memory.division import holdable_bytes
@@ -196,7 +195,7 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
             has_company=has_company,
         )
         if arrival.own is not None and needs_capacity:
-            offer = memory_offer(settings, max(0, memory().total_bytes - psutil.Process().memory_info().rss))
+            offer = memory_offer(settings, max(0, memory().total_bytes - NODE_BYTES))
             holdable_bytes(offer, needs_of(arrival.own.source, settings.weights, settings.dtype))
         # A trial needs the whole trunk in RAM, which a start does not.
         if arrival.own is not None and 2 * arrival.own.source.trunk_bytes < memory().available_bytes:

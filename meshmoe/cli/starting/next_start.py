@@ -54,7 +54,7 @@ async def check_next_start(settings: NodeSettings, *, has_gpu: bool) -> str:
     """
     listening = (one.laddr for one in psutil.Process().net_connections("tcp") if one.status == psutil.CONN_LISTEN)
     paths = os.fsencode(settings.socket_path.absolute()), os.fsencode(settings.state_dir.absolute())
-    addresses = [(host, port) for host, port in listening]  # type: ignore[misc]  # a listener's address is not empty
+    addresses = [(host, port) for host, port in listening]
     running = RunningNode(*paths, addresses, str(settings.device), has_gpu)
     words = [sys.executable, *next_command_line()[1:]]
     words[len(sys.orig_argv) - len(sys.argv) + 1] = CHECK_COMMAND
