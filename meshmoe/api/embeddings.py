@@ -24,7 +24,6 @@ from __future__ import annotations
 import base64
 import math
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal
@@ -41,8 +40,8 @@ from meshmoe.api.models import modelfile_for, selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
-from meshmoe.api.request_state import state_of
-from meshmoe.api.streaming import dropped_field, while_wanted
+from meshmoe.api.request_state import MEMORY_KEY, state_of
+from meshmoe.api.streaming import dropped_field, ollama_durations, while_wanted
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.formats.modelfile import context_tokens_of
@@ -52,6 +51,9 @@ from meshmoe.encoders.embedding_files.description import TOKENS_MAX
 
 _INPUTS_MAX = 2048
 """The most inputs or documents in one request, as in OpenAI's API."""
+
+_NUMBER_BYTES = 72
+"""A number of a vector is held twice as a float, and three times as JSON on its way into the response."""
 
 type Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
@@ -143,7 +145,7 @@ async def embeddings(request: Request) -> JsonResponse:
     embed = partial(
         embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
     )
-    vectors, tokens, dropped_tokens = await _in_turn(request, embed)
+    vectors, tokens, dropped_tokens = await _in_turn(request, embed, len(inputs) * embedder.dimensions)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -162,17 +164,18 @@ async def ollama_embed(request: Request) -> JsonResponse:
     if body.prompt and not body.input:
         raise unsupported("prompt", "send input, or use /api/embeddings")
     inputs = _inputs(body.input) if body.input else []
-    began_ns = time.perf_counter_ns()
     embedder = await use_embedder(request, "embed")
     answer: dict[str, Any] = {"model": selection_of(request).name, "embeddings": []}
-    answer["load_duration"] = time.perf_counter_ns() - began_ns
     if inputs:
         limit = body.limit(await _modelfile_tokens(request))
         embed = partial(embedder.embed, inputs, limit, dimensions=body.dimensions or None, normalize=True)
-        vectors, answer["prompt_eval_count"], dropped_tokens = await _in_turn(request, embed)
+        vectors, answer["prompt_eval_count"], dropped_tokens = await _in_turn(
+            request, embed, len(inputs) * embedder.dimensions
+        )
         answer |= _truncation(dropped_tokens)
         answer["embeddings"] = await _encode(vectors, Tensor.tolist)
-    return JsonResponse({**answer, "total_duration": time.perf_counter_ns() - began_ns})
+    meter = state_of(request).meter
+    return JsonResponse(answer | ollama_durations(total=meter.total_s, load=meter.load_s))
 
 
 async def ollama_embeddings(request: Request) -> JsonResponse:
@@ -231,11 +234,18 @@ def _truncation(dropped_tokens: int) -> dict[str, Any]:
     return dropped_field(DroppedInput(tokens=dropped_tokens))
 
 
-async def _in_turn[Result: (Embeddings, Scores)](request: Request, compute: Callable[..., Awaitable[Result]]) -> Result:
-    """Call a method of `Embedder` with the request's line, for as long as the client wants the result."""
+async def _in_turn[Result: (Embeddings, Scores)](
+    request: Request, compute: Callable[..., Awaitable[Result]], number_count: int = 0
+) -> Result:
+    """Call a method of `Embedder` with the request's line, for as long as the client wants the result.
+
+    It first waits for the memory for a response with ``number_count`` numbers.
+    """
+    await while_wanted(request, partial(request.scope[MEMORY_KEY].grow, _NUMBER_BYTES * number_count))
     state = state_of(request)
     state.meter.begin()
-    result = await while_wanted(request, partial(compute, line=state.line))
+    with state.meter.computing():
+        result = await while_wanted(request, partial(compute, line=state.line))
     state.meter.add(prompt_tokens=result.tokens)
     return result
 

@@ -145,7 +145,8 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     if state.model is None:
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
         using = registry.use(selection, keep_alive_s, lease.attempt)
-        state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))
+        with state.meter.loading():
+            state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))
     return state.model
 
 

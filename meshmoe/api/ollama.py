@@ -29,7 +29,7 @@ from meshmoe.api.prompt.request_body import (
     sampling_params,
     schema_of,
 )
-from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, respond
+from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, ollama_durations, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
     CalledTool,
@@ -51,8 +51,6 @@ from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import arguments_object
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.served_model import ServedModel
-
-_NANOSECONDS = 1_000_000_000
 
 _API_DEFAULTS = {"repeat_last_n": REPEAT_LAST_N_DEFAULT}
 
@@ -414,11 +412,10 @@ class OllamaDialect(Dialect):
             **({"context": self._ids} if goes_on else {}),
             "done": True,
             "done_reason": finish.reason,
-            "total_duration": round((stats.queue_s + stats.prefill_s + stats.decode_s) * _NANOSECONDS),
-            "load_duration": round(stats.queue_s * _NANOSECONDS),
+            **ollama_durations(
+                total=stats.total_s, load=stats.load_s, prompt_eval=stats.prefill_s, eval=stats.decode_s
+            ),
             "prompt_eval_count": stats.prompt_tokens,
-            "prompt_eval_duration": round(stats.prefill_s * _NANOSECONDS),
             "eval_count": stats.completion_tokens,
-            "eval_duration": round(stats.decode_s * _NANOSECONDS),
             **dropped_field(self.dropped),
         }

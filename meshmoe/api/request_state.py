@@ -15,11 +15,17 @@ from meshmoe.mesh.gossip.usage import KeyUsage
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.ranking import Attempt
 from meshmoe.node.served_model import ServedModel
-from meshmoe.node.serving.key_usage import RequestMeter
+from meshmoe.node.serving.metering import RequestMeter
 from meshmoe.transport.messages import RequestHead, ResponseOrigin
 
 STATE_KEY = "meshmoe"
 """The key of the `RequestState` in an ASGI scope."""
+
+MEMORY_KEY = "meshmoe.memory"
+"""The key of the `meshmoe.node.serving.request_memory.RequestLease`."""
+
+ARRIVAL_KEY = "meshmoe.arrived_s"
+"""The key of the time, by `time.perf_counter`, at which the first node has received the request's headers."""
 
 
 @dataclass(slots=True)
@@ -62,7 +68,7 @@ class RequestState:
         line: Where it waits among the embedding requests.
         lease: Set once its model has been selected.
         model: Set while it holds that model: a `ServedModel` or an `Embedder`.
-        meter: Counts it for its key.
+        meter: Counts its time and its tokens.
         priority: See `meshmoe.engine.generation.Sender`.
         is_transient: Whether it has ``store: false``.
         service_tier: The tier that serves it, if it has asked for any.

@@ -5,8 +5,9 @@ UNSET fields are omitted from the JSON, and None becomes null. OpenAI's formats 
 A response's extra object ``meshmoe`` has these fields:
 
 - ``prompt_tokens``, ``completion_tokens``: Token counts over all choices.
-- ``images_s``, ``queue_s``, ``prefill_s``, ``decode_s``: Seconds spent encoding images, in the queue, until the first
-  token, and from there to the last. With several choices, the longest counts.
+- ``load_s``, ``images_s``, ``queue_s``, ``prefill_s``, ``decode_s``: Seconds spent waiting for the model to be loaded,
+  encoding images, in queues, until the first token, and from there to the last. Of several choices, the longest
+  counts.
 - ``decode_steps``, ``decode_tokens``, ``tokens_per_pass``, ``tokens_per_s``: Forward passes after the first token, the
   tokens that they produced, tokens per pass, and tokens/s.
 - ``decode_rounds``, ``prefill_rounds``, ``rounds_per_token``: How often a layer or a pipeline waited for other nodes.
@@ -205,6 +206,7 @@ class GenerationReport(msgspec.Struct, kw_only=True):
 
     prompt_tokens: int
     completion_tokens: int
+    load_s: float = 0.0
     images_s: float = 0.0
     queue_s: float
     prefill_s: float

@@ -276,17 +276,18 @@ async def _run_choices(
     meter = state_of(request).meter
 
     async def run(index: int, generation: GenerationRequest, sender: trio.MemorySendChannel[ChoiceEvent]) -> None:
-        async with places, service.generate(generation) as events:
-            meter.begin()
-            if not index or generation.prompt_ids != generations[index - 1].prompt_ids:  # choices share their prompt
-                meter.add(prompt_tokens=len(generation.prompt_ids))
-            async for event in events:
-                if isinstance(event, TokenEvent):
-                    meter.add(completion_tokens=1)
-                try:
-                    sender.send_nowait(ChoiceEvent(index, event))
-                except trio.WouldBlock:
-                    await sender.send(ChoiceEvent(index, event))
+        async with places:
+            with meter.computing() as note:
+                async with service.generate(generation) as events:
+                    meter.begin()
+                    is_new_prompt = not index or generation.prompt_ids != generations[index - 1].prompt_ids
+                    meter.add(prompt_tokens=len(generation.prompt_ids) if is_new_prompt else 0)
+                    async for event in events:
+                        note(event)
+                        try:
+                            sender.send_nowait(ChoiceEvent(index, event))
+                        except trio.WouldBlock:
+                            await sender.send(ChoiceEvent(index, event))
         # Not closed after an error, because the end of the channel signals success.
         sender.close()
 
@@ -366,6 +367,11 @@ def response_failure(body: dict[str, Any], events_sent: int, response: dict[str,
 def dropped_field(dropped: DroppedInput) -> dict[str, Any]:
     """Return the field that reports dropped input, if there is any, for a response without a `GenerationReport`."""
     return {"meshmoe": {"dropped": dropped}} if dropped else {}
+
+
+def ollama_durations(**seconds: float) -> dict[str, int]:
+    """Convert some seconds to the fields of Ollama's API, such as ``load_duration``, which are in nanoseconds."""
+    return {f"{name}_duration": round(1e9 * took_s) for name, took_s in seconds.items()}
 
 
 def report(choices: Sequence[GenerationStats], dropped: DroppedInput | None = None) -> GenerationReport:

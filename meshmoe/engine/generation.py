@@ -200,10 +200,12 @@ class GenerationStats(msgspec.Struct, kw_only=True):
         completion_tokens: Tokens generated.
         shared_tokens: Prompt tokens found in the prefix cache, of this node or of another.
         recomputed_tokens: Tokens that were computed again after a failure, a preemption or a change of route.
+        load_s: Seconds spent waiting for the model to be loaded. The API sets it.
         images_s: Seconds spent encoding images, before the request was queued.
         queue_s: Seconds spent waiting for admission.
         prefill_s: Seconds from admission to the first token.
         decode_s: Seconds from the first token to the last.
+        total_s: Seconds from the request's arrival to its last token. The API sets it.
         decode_steps: Decode steps after the first token.
         decode_tokens: Tokens that those steps produced. Accepted draft tokens make this exceed ``decode_steps``.
         decode_rounds: Network round trips during decode: layers or pipelines that had to wait for another node.
@@ -223,10 +225,12 @@ class GenerationStats(msgspec.Struct, kw_only=True):
     completion_tokens: int = 0
     shared_tokens: int = 0
     recomputed_tokens: int = 0
+    load_s: float = 0.0
     images_s: float = 0.0
     queue_s: float = 0.0
     prefill_s: float = 0.0
     decode_s: float = 0.0
+    total_s: float = 0.0
     decode_steps: int = 0
     decode_tokens: int = 0
     decode_rounds: int = 0

@@ -107,6 +107,7 @@ def status_of(node: _Node) -> NodeStatus:
         add_turn_needs(status.peers, node.switcher.ledger.waiting_models, node.network.gossip.view.nodes)
     if status.model is not None and node.worker is not None and (backend := node.worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
+    status.serving.latency = node.usage.shared_models.latency()
     status.usage = node.usage.of_mesh(node.network)
     status.usage_since_s = node.usage.since_s
     status.chats = sum(node.usage.count_chats().values())

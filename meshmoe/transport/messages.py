@@ -401,6 +401,8 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     caller_id: ShortText = "anonymous"
     caller_name: KeyName = "anonymous"
     """The client's key, as the sender has identified it (`meshmoe.api.callers`)."""
+    waited_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    """How long ago the sender has received it."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):

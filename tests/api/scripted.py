@@ -21,6 +21,7 @@ from meshmoe.engine.generation import (
     TokenLogprob,
 )
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.status.schema import (
     CoverageStatus,
@@ -82,6 +83,7 @@ class ScriptedService:
         self.chat_template: str | None = None
         self.sampling: dict[str, float] = {}
         self.measured = Meters()
+        self.usage = UsageBook()
         self.samples: list[HistorySample] = []
         self.statuses = 0
         self.faults = {"timeouts": 2, "retries": 0}

@@ -245,6 +245,7 @@ def test_json(served: Served, invoke: Invoke, flags: tuple[str, ...]) -> None:
     assert answer["finish_reason"] == "length"
     assert answer["model"] == "edge-12m"
     assert set(answer["timings"]) == {
+        "load_s",
         "images_s",
         "queue_s",
         "prefill_s",

@@ -5,7 +5,7 @@ Nothing is counted here. Each scrape converts the node's own counters and its st
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry
@@ -23,7 +23,9 @@ from starlette.responses import Response
 
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
-from meshmoe.node.serving.requests import BUCKETS_S, LatencyMeter, Meters
+from meshmoe.node.serving.key_usage import UsageBook
+from meshmoe.node.serving.metering import BUCKETS_S, LatencyMeter, ModelUsage
+from meshmoe.node.serving.requests import Meters
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.status.schema import NodeStatus
 from meshmoe.status.usage import KeyUsageStatus
@@ -32,18 +34,20 @@ from meshmoe.status.usage import KeyUsageStatus
 async def metrics(request: Request) -> Response:
     """Answer ``GET /metrics``."""
     feed: StatusFeed = request.app.state.feed
+    usage: UsageBook = request.app.state.usage
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
-    registry.register(_KeyCollector(request.app.state.usage.of_node()))
+    registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters(), usage.shared_models))
+    registry.register(_KeyCollector(usage.of_node()))
     if registry_of(request).host is not None:
-        registry.register(_LocalModelCollector(registry_of(request).table))
+        registry.register(_LocalModelCollector(registry_of(request).table, usage.local_models))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
 class _NodeCollector(Collector):
     """Collects the metrics for one scrape."""
 
-    def __init__(self, status: NodeStatus, meters: Meters) -> None:
+    def __init__(self, status: NodeStatus, meters: Meters, usage: ModelUsage) -> None:
+        self._usage = usage
         self._status = status
         self._meters = meters
 
@@ -70,12 +74,12 @@ class _NodeCollector(Collector):
     def _requests(self) -> Iterator[Metric]:
         serving = self._status.serving
         totals = self._meters.totals
-        outcomes = {"finished": serving.finished, "failed": serving.failed, "cancelled": serving.cancelled}
-        yield _counters("meshmoe_requests", "Requests that have ended, by outcome", "outcome", outcomes)
+        usage = self._usage
+        yield _counters("meshmoe_requests", "Requests that have ended, by outcome", "outcome", usage.outcomes)
         yield GaugeMetricFamily("meshmoe_requests_active", "Requests that are running", serving.active)
         yield GaugeMetricFamily("meshmoe_requests_queued", "Requests waiting in the queue", serving.queued)
-        tokens = {"prompt": totals.prompt_tokens, "completion": totals.completion_tokens}
-        yield _counters("meshmoe_tokens", "Tokens of finished requests", "kind", tokens)
+        tokens = {"prompt": usage.prompt_tokens, "completion": usage.completion_tokens}
+        yield _counters("meshmoe_tokens", "Tokens of requests to the mesh's models", "kind", tokens)
         cached = "Prompt tokens that came from the prefix cache of any node"
         yield CounterMetricFamily("meshmoe_cached_tokens", cached, totals.shared_tokens)
         again = "Tokens computed again after a failure, a preemption or a change of route"
@@ -85,10 +89,8 @@ class _NodeCollector(Collector):
             yield _counters("meshmoe_kv_cache_bytes", "Bytes of KV blocks copied between nodes", "direction", moved)
             lag = sum(context.tokens - context.protected_tokens for context in kv.contexts)
             yield GaugeMetricFamily("meshmoe_unprotected_tokens", "Tokens of long contexts without a standby copy", lag)
-        first = self._meters.first_token
-        between = self._meters.between_tokens
-        yield _histogram("meshmoe_time_to_first_token_seconds", "Time to first token", first)
-        yield _histogram("meshmoe_inter_token_seconds", "Time between two tokens of a request", between)
+        yield _histogram("meshmoe_time_to_first_token_seconds", "Time to first token", usage.first_token)
+        yield _histogram("meshmoe_inter_token_seconds", "Time between two tokens of a request", usage.between_tokens)
         yield GaugeMetricFamily("meshmoe_tokens_per_second", "Current generation throughput", serving.tokens_per_s_now)
         yield GaugeMetricFamily("meshmoe_compute_busy_ratio", "Utilization of the compute thread", serving.busy)
         rounds = {"decode": totals.decode_rounds, "prefill": totals.prefill_rounds}
@@ -195,7 +197,8 @@ class _KeyCollector(Collector):
 class _LocalModelCollector(Collector):
     """Collects the metrics of the local models that this node has been asked for since it started."""
 
-    def __init__(self, table: TableDriver) -> None:
+    def __init__(self, table: TableDriver, usages: Mapping[str, ModelUsage]) -> None:
+        self._usages = usages
         self._table = table
 
     def collect(self) -> Iterator[Metric]:
@@ -209,12 +212,12 @@ class _LocalModelCollector(Collector):
         ):
             yield _counters(f"meshmoe_local_model_{key}", about, "model", {name: counts[name][key] for name in counts})
         memory = GaugeMetricFamily("meshmoe_local_model_memory_bytes", "Reserved memory", labels=["model"])
-        tokens = CounterMetricFamily("meshmoe_local_model_tokens", "Tokens of generations", labels=["model", "kind"])
+        tokens = CounterMetricFamily("meshmoe_local_model_tokens", "Tokens of requests", labels=["model", "kind"])
         for name in counts:
             memory.add_metric([name], sum(entry.memory_bytes for entry in entries if entry.key.name == name))
-            totals = self._table.meters[name].totals
-            tokens.add_metric([name, "prompt"], totals.prompt_tokens)
-            tokens.add_metric([name, "completion"], totals.completion_tokens)
+        for name, usage in self._usages.items():
+            tokens.add_metric([name, "prompt"], usage.prompt_tokens)
+            tokens.add_metric([name, "completion"], usage.completion_tokens)
         yield from (memory, tokens)
 
 

@@ -140,7 +140,15 @@ def build_app(
     allows_pull = host is not None and host.settings.allow_pull
     keys = getattr(service, "keys", None)
     gate = Gate(
-        app, api_key, origins, networks, app.state.owner, allows_pull=allows_pull, keys=keys, needs_key=needs_key
+        app,
+        api_key,
+        origins,
+        networks,
+        app.state.owner,
+        allows_pull=allows_pull,
+        keys=keys,
+        needs_key=needs_key,
+        memory=app.state.models.request_memory,
     )
     if not origins:
         return gate

@@ -9,6 +9,7 @@ over, and the client receives one response (`meshmoe.api.http.relay`).
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -29,7 +30,7 @@ from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.precheck import Handler, with_precheck
 from meshmoe.api.models import keep_alive_s_of, registry_of
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.api.request_state import STATE_KEY, Lease, RequestState, state_of
+from meshmoe.api.request_state import ARRIVAL_KEY, MEMORY_KEY, STATE_KEY, Lease, RequestState, state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.fields import GenerationFields
@@ -41,6 +42,7 @@ from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.ranking import FOR_LENGTH, Attempt, Failure
 from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.transport.messages import (
     CONTEXT_UNKNOWN,
     ExpectedModel,
@@ -83,6 +85,15 @@ class _ModelRoute:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request. The node that the client talks to keeps a stream alive until the response begins."""
         request = Request(scope, receive, send)
+        if MEMORY_KEY in scope:
+            await self._answer_metered(request, send)
+            return
+        with registry_of(request).request_memory.lease() as scope[MEMORY_KEY]:  # for a peer, or a chat of the page
+            await scope[MEMORY_KEY].for_decoding(await request.body())
+            await self._answer_metered(request, send)
+
+    async def _answer_metered(self, request: Request, send: Send) -> None:
+        scope = request.scope
         fields = decode_json(await request.body(), ModelFields)
         preamble = preamble_of(scope["path"], fields.stream, fields.model or DEFAULT_NAME)
         state = state_of(request)
@@ -92,7 +103,8 @@ class _ModelRoute:
             state.service_tier = "flex" if fields.service_tier == "flex" else "default"
         caller = caller_of(request)
         log_level = logging.INFO if caller.has_named_key else logging.DEBUG
-        metering = request.app.state.usage.request(caller.id, caller.name, scope["path"], log_level)
+        waited_s = time.perf_counter() - scope.get(ARRIVAL_KEY, time.perf_counter())
+        metering = request.app.state.usage.request(caller.id, caller.name, scope["path"], log_level, waited_s)
         if (departure := registry_of(request).departure()) is not None:
             raise departure
         with registry_of(request).accepted.count(), metering as state.meter:
@@ -108,6 +120,7 @@ class _ModelRoute:
         if request.scope["path"] in PREAMBLES and state_of(request).forwarded is None:
             queue = request.app.state.request_queue
         async with nullcontext() if queue is None else queue.turn(request, fields.model or ""):
+            state_of(request).meter.end_queuing()
             await self._answer(request, fields, send)
 
     async def _answer(self, request: Request, fields: ModelFields, send: Send) -> None:
@@ -137,6 +150,9 @@ class _ModelRoute:
         """Answer with a model of this node, on the terms of ``attempt`` if that is given."""
         state = state_of(request)
         registry = registry_of(request)
+        usage: UsageBook = request.app.state.usage
+        entry = selection.entry
+        state.meter.model = usage.shared_models if entry is None else usage.local_models[entry.weights.name]
         async with AsyncExitStack() as stack:
             state.lease = Lease(selection, fields.keep_alive, stack, attempt)
             stack.callback(setattr, state, "model", None)
@@ -145,7 +161,8 @@ class _ModelRoute:
                 # It is held at once, so that the mesh cannot switch to a model of another name.
                 keep_alive_s = _lenient_keep_alive_s(fields.keep_alive)
                 using = registry.use(selection, keep_alive_s, only_describes=request.scope["path"] == "/api/show")
-                state.model = await stack.enter_async_context(using)
+                with state.meter.loading():
+                    state.model = await stack.enter_async_context(using)
             elif selection.entry is not None and (spreading := registry.spreading) is not None:
                 if state.origin is not None:
                     state.journal = Journal(state.origin, state.calls, partial(spreading.identity, selection.entry))
@@ -177,7 +194,8 @@ async def _select(request: Request, name: str | None) -> Selection:
     """Find the model that a request names, if necessary after the node has started or the mesh has switched."""
     registry = registry_of(request)
     while (selection := await registry.select_now(name)) is None:
-        await while_wanted(request, registry.wait)
+        with state_of(request).meter.loading():
+            await while_wanted(request, registry.wait)
     return selection
 
 
@@ -235,7 +253,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
     body_bytes = len(body) - head.journal_bytes
     state = RequestState(head, response_id=head.response_id, origin=head.origin, calls=body[body_bytes:])
     scope: dict[str, Any] = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
-    scope |= {"app": app, "state": connection, STATE_KEY: state}
+    scope |= {"app": app, "state": connection, STATE_KEY: state, ARRIVAL_KEY: time.perf_counter() - head.waited_s}
     scope[CALLER_KEY] = Caller(head.caller_id, head.caller_name, Permission.RUN)
     body = body[:body_bytes]
     response: ResponseHead | None = None

@@ -265,6 +265,7 @@ class Failover:
             context_tokens_min=attempt.context_tokens_min,
             caller_id=caller_of(self._request).id,
             caller_name=caller_of(self._request).name,
+            waited_s=state_of(self._request).meter.total_s,
         )
         async with self._registry.forwarding.request(attempt.node, head, body) as read:
             output = await read()

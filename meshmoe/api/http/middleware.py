@@ -11,8 +11,9 @@
   header. Origin is checked as above, and Host must be an address or a private name, which rules out DNS rebinding too.
 - The key that `meshmoe.api.http.owner` gives to the machine's owner counts as an API key. On the page's own port, it is
   the only one, and Host and Origin are checked as well.
-- The whole body is read here, with a size limit and a deadline. This also keeps hypercorn's queue of body chunks empty.
-  Otherwise a handler that responds without reading the body would leave the connection stuck.
+- The whole body is read here, with a size limit and a deadline, once there is memory for it. This also keeps
+  hypercorn's queue of body chunks empty. Otherwise a handler that responds without reading the body would leave the
+  connection stuck.
 - Any error that the application did not handle ends here, as one line in the log.
 """
 
@@ -22,6 +23,7 @@ import hmac
 import logging
 import os
 import re
+import time
 from collections.abc import Collection
 
 import trio
@@ -35,9 +37,11 @@ from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.api.http.owner import OwnerAccess, keys_in
 from meshmoe.api.http.permissions import permission_for
 from meshmoe.api.ollama_create import FILES_ADVICE
+from meshmoe.api.request_state import ARRIVAL_KEY, MEMORY_KEY
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.mesh.admission.api_keys import KEY_PREFIX
 from meshmoe.network.key_directory import KeyDirectory, revoked_error
+from meshmoe.node.serving.request_memory import RequestLease, RequestMemory
 
 BODY_BYTES_MAX = 64 << 20
 """Large, because a client resends all images of a conversation with each message."""
@@ -74,6 +78,7 @@ class Gate:
         allows_pull: Whether clients on loopback may change models without a key.
         keys: The mesh's API keys, if the node has a mesh.
         needs_key: Whether requests over TCP need a key although there is no ``api_key``.
+        memory: Grants the memory for bodies.
     """
 
     def __init__(
@@ -87,7 +92,9 @@ class Gate:
         allows_pull: bool = False,
         keys: KeyDirectory | None = None,
         needs_key: bool = False,
+        memory: RequestMemory | None = None,
     ) -> None:
+        self._memory = memory or RequestMemory()
         self._keys = keys
         self._needs_key = needs_key or api_key is not None
         self._allows_pull = allows_pull
@@ -104,10 +111,12 @@ class Gate:
             return
         if scope["type"] != "http":
             return
+        scope[ARRIVAL_KEY] = time.perf_counter()
         scope["path"] = _plain_path(scope["path"])
         try:
             async with trio.open_nursery() as nursery:
-                await self._serve(scope, receive, send, nursery)
+                with self._memory.lease() as scope[MEMORY_KEY]:
+                    await self._serve(scope, receive, send, nursery)
                 nursery.cancel_scope.cancel()
         except Exception as group:
             error = cause(group)
@@ -133,20 +142,16 @@ class Gate:
             caller.require(needed, f"{scope['method']} {scope['path']}")
             if scope["path"].startswith("/api/blobs/"):  # before its body, which is a whole model
                 raise RequestError(FILES_ADVICE, code="unsupported_parameter")
-            body = await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)
+            unread = [await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)]
             if caller.revocation is not None and caller.revocation.is_set():
                 raise revoked_error()
         except MeshmoeError as error:
             await _refuse(error, scope, receive, send)
             return
-        replayed = False
 
         async def receive_replayed() -> Message:
-            nonlocal replayed
-            if replayed:
-                return await receive()
-            replayed = True
-            return {"type": "http.request", "body": body, "more_body": False}
+            # The application makes a copy, so the body must not be kept here too.
+            return {"type": "http.request", "body": unread.pop(), "more_body": False} if unread else await receive()
 
         await self._app(scope, receive_replayed, send)
 
@@ -278,23 +283,31 @@ async def _read_body(scope: Scope, receive: Receive, bytes_max: int) -> bytes:
     if (encoding := headers.get("content-encoding", "identity")).lower() != "identity":
         raise RequestError(f"the body is compressed ({encoding}): send it uncompressed", http_status=415)
     declared = headers.get("content-length", "0")
-    too_large = declared.isdecimal() and int(declared) > bytes_max
+    lease: RequestLease = scope[MEMORY_KEY]
+    expected_bytes = int(declared) if declared.isdecimal() else 0
+    covered_bytes = 0
+    left_s = BODY_READ_S_MAX
     body = bytearray()
-    with trio.move_on_after(BODY_READ_S_MAX):
-        while not too_large:
+    has_more = True
+    while has_more:
+        if max(expected_bytes, len(body)) > bytes_max:
+            what = f"the body is larger than {f'{bytes_max >> 20} MiB' if bytes_max >> 20 else f'{bytes_max} bytes'}"
+            raise RequestError(what, code="body_too_large", http_status=413)
+        if max(expected_bytes, len(body)) > covered_bytes:  # A body without a length gets its memory in steps.
+            covered_bytes = expected_bytes or min(bytes_max, 2 * len(body))
+            await lease.for_reading(covered_bytes)
+        with trio.move_on_after(left_s) as limit:
             message = await receive()
-            if message["type"] == "http.disconnect":
-                raise ClientGoneError
-            body += message.get("body", b"")
-            too_large = len(body) > bytes_max
-            if not (too_large or message.get("more_body", False)):
-                return bytes(body)
-    if too_large:
-        what = f"the body is larger than {f'{bytes_max >> 20} MiB' if bytes_max >> 20 else f'{bytes_max} bytes'}"
-        raise RequestError(what, code="body_too_large", http_status=413)
-    raise RequestError(
-        f"the body did not arrive within {BODY_READ_S_MAX:.0f} s", code="request_timeout", http_status=408
-    )
+        if limit.cancelled_caught:
+            what = f"the body did not arrive within {BODY_READ_S_MAX:.0f} s"
+            raise RequestError(what, code="request_timeout", http_status=408)
+        if message["type"] == "http.disconnect":
+            raise ClientGoneError
+        left_s = max(0.0, limit.deadline - trio.current_time())
+        body += message.get("body", b"")
+        has_more = message.get("more_body", False) or len(body) > bytes_max
+    await lease.for_decoding(body)
+    return bytes(body)
 
 
 async def _refuse(error: MeshmoeError, scope: Scope, receive: Receive, send: Send) -> None:
@@ -312,8 +325,9 @@ async def _refuse(error: MeshmoeError, scope: Scope, receive: Receive, send: Sen
             message = await receive()
     scope["state"]["connection"].abort()
     # hypercorn's queue may be full of body chunks, and its last message needs a free slot.
-    while message["type"] != "http.disconnect":
-        message = await receive()
+    with trio.move_on_after(DISCARD_S_MAX):
+        while message["type"] != "http.disconnect":
+            message = await receive()
 
 
 def _has_key(headers: Headers, key: str) -> bool:

@@ -224,6 +224,7 @@ class _Server:
         self._config.errorlog = log
         self._config.logger_class = _OneLineLogger
         self._config.keep_alive_timeout = KEEP_ALIVE_S
+        self._config.max_app_queue_size = 2  # A request that waits for memory holds so many chunks of its body.
         self._config.include_server_header = False
         self._context = WorkerContext(None)
         self._connections: dict[Connection, Http1Server] = {}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -11,7 +13,7 @@ import trio
 from starlette.requests import Request
 
 from meshmoe.api.prompt.request_body import defaults_of
-from meshmoe.api.request_state import state_of
+from meshmoe.api.request_state import MEMORY_KEY, state_of
 from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.errors import context_exceeded, wrong
@@ -19,10 +21,14 @@ from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import Settings, resolve_settings
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
+from meshmoe.node.serving.request_memory import RequestLease
 
 _TEXT_INLINE_CHARS_MAX = 4_000
 """Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
 loop also answers this node's peers."""
+
+_TOKENIZING_BYTES = 200
+"""The memory that a tokenizer takes for each character while it runs."""
 
 _COUNTED_CHARS_MAX = 8 << 20
 """The longest prompt whose tokens are counted although it cannot fit. This bounds the tokenizer's time and memory."""
@@ -48,6 +54,7 @@ def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     loaded = state_of(request).model or model  # its tokenizer's vocabulary serves all Modelfiles
     encoder = PromptEncoder(model, states.setdefault(loaded.tokenizer, TokenizerState()))
     encoder.follows_urls = state_of(request).forwarded is None
+    encoder.memory = request.scope.get(MEMORY_KEY)
     encoder.node_defaults = defaults_of(request)
     return encoder
 
@@ -62,8 +69,10 @@ class PromptEncoder:
         node_defaults: Those of the node that the client talks to.
         api_defaults: The sampling parameters that the request's API has by default.
         keeps_system_first: Whether a chat's system prompt precedes the messages of the model's Modelfile.
+        memory: The request's lease.
     """
 
+    memory: RequestLease | None = None
     node_defaults = RequestDefaults()
     api_defaults: Mapping[str, float] | None = None
     keeps_system_first = False
@@ -93,9 +102,11 @@ class PromptEncoder:
         """
         tokenizer = self._service.tokenizer
 
+        if len(text) > max(_TEXT_INLINE_CHARS_MAX, self._service.context_tokens):  # Listing a vocabulary takes a while.
+            check = partial(self._require_plausible, tokenizer, len(text), param)
+            await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=self._one_at_a_time)
+
         def encode() -> tuple[int, ...]:
-            if len(text) > _TEXT_INLINE_CHARS_MAX:
-                self._require_plausible(tokenizer, len(text), param)
             return tuple(encode_escaped(tokenizer, text, special_tokens=special_tokens))
 
         ids = self._not_empty(await self.tokenizing(encode, len(text)))
@@ -106,8 +117,9 @@ class PromptEncoder:
     async def tokenizing[T](self, function: Callable[[], T], length_chars: int) -> T:
         """Call a function that tokenizes this much text, while no other request uses the tokenizer."""
         if length_chars > _TEXT_INLINE_CHARS_MAX:
-            # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
-            return await trio.to_thread.run_sync(function, abandon_on_cancel=True, limiter=self._one_at_a_time)
+            async with nullcontext() if self.memory is None else self.memory.grown(_TOKENIZING_BYTES * length_chars):
+                # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
+                return await trio.to_thread.run_sync(function, abandon_on_cancel=True, limiter=self._one_at_a_time)
         async with self._one_at_a_time:
             return function()
 
@@ -116,8 +128,6 @@ class PromptEncoder:
         if self.counts_only and length_chars <= _COUNTED_CHARS_MAX:
             return
         context = self._service.context_tokens
-        if length_chars <= context:  # listing a large vocabulary would delay a model's first response
-            return
         if self._shared.token_chars_max is None:
             self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
         token_chars_max = self._shared.token_chars_max

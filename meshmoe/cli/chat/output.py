@@ -158,7 +158,7 @@ class Output:
     def _summary(self, total_s: float) -> dict[str, Any]:
         """Build the object that ``--json`` prints. Its fields are stable."""
         report = dict(self._report)
-        names = ("images_s", "queue_s", "prefill_s", "decode_s", "remote_wait_s", "tokens_per_s")
+        names = ("load_s", "images_s", "queue_s", "prefill_s", "decode_s", "remote_wait_s", "tokens_per_s")
         timings = {name: report.pop(name) for name in names}
         return {
             "model": self._model,

@@ -23,6 +23,7 @@ from meshmoe.core.errors import MeshmoeError, PeerError, WireError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.network.transfers.calls import CallTable
+from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import CHUNK_BYTES, ForwardCall, ForwardCancel, ForwardReply, RequestHead, ResponseHead
@@ -46,6 +47,7 @@ BODY_BYTES_MAX = 96 << 20
 _OUTPUT_BYTES_MAX = 64 << 10
 """A response pauses while this much of it has not been collected."""
 
+_NO_MEMORY = "has no memory for this request: try again later, or send a smaller one"
 _CLOSED = "this node is reconnecting to its mesh"
 
 
@@ -69,7 +71,10 @@ type Handler = Callable[[RequestHead, bytes, Write], Awaitable[None]]
 class Forwarding:
     """Both ends of forwarding. ``handler`` answers peers' requests in ``nursery``, which ends with the network."""
 
-    def __init__(self, messenger: Messenger, calls: CallTable, handler: Handler, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, messenger: Messenger, calls: CallTable, handler: Handler, nursery: trio.Nursery, memory: RequestMemory
+    ) -> None:
+        self._memory = memory
         self._messenger = messenger
         self._calls = calls
         self._handler = handler
@@ -216,13 +221,21 @@ class Forwarding:
             with scope, suppress(PeerError):
                 call, first = await next_call()
                 body = bytearray(first)
-                while len(body) < head.body_bytes:
-                    await self._messenger.send(peer, Lane.BULK, ForwardReply(call))
-                    call, data = await next_call()
-                    body += data
+                with self._memory.lease() as lease:
+                    try:
+                        with trio.fail_after(REPLY_S_MAX / 2):
+                            await lease.for_reading(head.body_bytes)
+                    except (MeshmoeError, trio.TooSlowError):
+                        await self._messenger.send(peer, Lane.BULK, ForwardReply(call, failure=_NO_MEMORY))
+                        return
+                    while len(body) < head.body_bytes:
+                        await self._messenger.send(peer, Lane.BULK, ForwardReply(call))
+                        call, data = await next_call()
+                        body += data
                 outbox = _Outbox()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(outbox.fill, partial(self._handler, head, bytes(body)))
+                    del body
                     with closing(outbox):
                         while True:
                             output, failure = await outbox.take()

@@ -29,6 +29,7 @@ from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.local.usage import read_usage
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.accepted import AcceptedRequests
+from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.driver import Reserve
@@ -49,6 +50,7 @@ class ModelRegistry(ModelSelector):
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
         accepted: The requests for any model that run or wait.
+        request_memory: Grants the memory for their bodies.
         changing: Held while a request creates or deletes a model.
     """
 
@@ -61,6 +63,9 @@ class ModelRegistry(ModelSelector):
     ) -> None:
         super().__init__(mesh, host, switcher, shared)
         self.accepted = AcceptedRequests()
+        self.request_memory = RequestMemory(
+            lambda: sum(one.usage().promised_bytes for one in self.table.accounts.values())
+        )
         self.changing = trio.Lock()
         self.table.on_change = self.announce
         self.spreading: Spreading | None = None
@@ -88,7 +93,7 @@ class ModelRegistry(ModelSelector):
 
     def connect(self, network: Network, nursery: trio.Nursery) -> None:
         """Exchange requests with peers over a new network, whose tasks run in ``nursery``."""
-        self.forwarding = Forwarding(network.messenger, network.calls, self._serve_peer, nursery)
+        self.forwarding = Forwarding(network.messenger, network.calls, self._serve_peer, nursery, self.request_memory)
         nursery.start_soon(_cancel_for_lost_peers, network, self.forwarding)
 
     def _note_scan(self) -> None:

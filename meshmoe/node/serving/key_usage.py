@@ -9,11 +9,10 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from time import perf_counter
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +21,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.admission.api_keys import RESERVED_NAMES, KeyTable
 from meshmoe.mesh.gossip.usage import CALLERS_SHOWN_MAX, KeyUsage, Usage
 from meshmoe.network.network import Network
+from meshmoe.node.serving.metering import ModelUsage, RequestMeter
 from meshmoe.state.stored_file import StoredFile
 from meshmoe.state.usage_file import USAGE_FILE, Book, Books, read_books
 from meshmoe.status.usage import KeyUsageStatus
@@ -34,52 +34,6 @@ _WRITE_S = 0.5
 logger = logging.getLogger("meshmoe.api")
 
 
-class RequestMeter:
-    """One request's part in its key's usage. It waits at first.
-
-    Attributes:
-        has_run: Whether this node has begun to compute for it.
-        prompt_tokens, completion_tokens: Its tokens so far.
-    """
-
-    def __init__(self, usage: KeyUsage) -> None:
-        self._usage = usage
-        self.has_run = False
-        self.prompt_tokens = 0
-        self.completion_tokens = 0
-
-    def begin(self) -> None:
-        """Record that it no longer waits."""
-        if not self.has_run:
-            self.has_run = True
-            self._usage.waiting -= 1
-            self._usage.running += 1
-            self._usage.requests += 1
-
-    def add(self, prompt_tokens: int = 0, completion_tokens: int = 0) -> None:
-        """Count tokens as they come, so that those of a cancelled request count too."""
-        self.prompt_tokens += prompt_tokens
-        self.completion_tokens += completion_tokens
-        self._usage.prompt_tokens += prompt_tokens
-        self._usage.completion_tokens += completion_tokens
-
-    @contextmanager
-    def forwarded(self) -> Iterator[None]:
-        """Leave it to a peer to count the request for the duration of the block."""
-        self.count(-1)
-        try:
-            yield
-        finally:
-            self.count(1)
-
-    def count(self, change: int) -> None:
-        """Add the request to its key's running or waiting ones, or with -1 remove it."""
-        if self.has_run:
-            self._usage.running += change
-        else:
-            self._usage.waiting += change
-
-
 class UsageBook:
     """What each person has used of this node and of the others.
 
@@ -90,10 +44,14 @@ class UsageBook:
 
     Attributes:
         count_chats: Returns the number of chats of each account on this node. The API sets it.
+        shared_models: What this node's requests have used of the mesh's models.
+        local_models: The same for each model that this node runs alone, by the name of its weights.
     """
 
     def __init__(self, node: str = "", state_dir: Path | None = None, keys: Callable[[], KeyTable] = KeyTable) -> None:
         self.count_chats: Callable[[], Mapping[str, int]] = dict
+        self.shared_models = ModelUsage()
+        self.local_models = defaultdict[str, ModelUsage](ModelUsage)
         self._keys = keys
         self._books = Books() if state_dir is None else read_books(state_dir)
         self._books.own = self._books.own or secrets.token_hex(8)
@@ -225,12 +183,13 @@ class UsageBook:
         return msgspec.msgpack.encode(self._books)
 
     @contextmanager
-    def request(self, caller: str, name: str, route: str, log_level: int) -> Iterator[RequestMeter]:
+    def request(
+        self, caller: str, name: str, route: str, log_level: int, waited_s: float = 0.0
+    ) -> Iterator[RequestMeter]:
         """Count a caller's request for the duration of the block, and log it if this node has computed for it."""
         self._names[caller] = name
         self._own.callers[caller] = self._own.callers.pop(caller, KeyUsage(caller))  # the latest is last
-        meter = RequestMeter(self._own.callers[caller])
-        began_s = perf_counter()
+        meter = RequestMeter(self._own.callers[caller], waited_s)
         meter.count(1)
         try:
             yield meter
@@ -239,7 +198,7 @@ class UsageBook:
             if meter.has_run:
                 self._note_change()
                 message = "%s for %s: %d prompt and %d generated tokens in %.1f s"
-                figures = meter.prompt_tokens, meter.completion_tokens, perf_counter() - began_s
+                figures = meter.prompt_tokens, meter.completion_tokens, meter.total_s
                 logger.log(log_level, message, route, name, *figures, extra={"key": name})
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -32,56 +31,19 @@ from meshmoe.node.serving.account import MemoryAccount
 from meshmoe.node.serving.leases import ResponseLeases, track_engine
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.remote.client import Client
-from meshmoe.status.schema import DraftSourceStatus, LatencyStatus, ServingStatus
-
-BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
-"""Histogram bounds. A decode step of a small model takes 0.4 ms, and a prefill over a slow link can take a minute."""
-
-_RECENT = 1024
-"""Number of recent durations from which percentiles are computed."""
-
-
-class LatencyMeter:
-    """A histogram and recent percentiles of one kind of duration. A measurement costs about a microsecond.
-
-    Attributes:
-        counts: Non-cumulative counts for each of `BUCKETS_S`, plus one for longer durations.
-        total_s: Sum of all durations.
-    """
-
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BUCKETS_S) + 1)
-        self.total_s = 0.0
-        self._recent: deque[float] = deque(maxlen=_RECENT)
-
-    def observe(self, took_s: float) -> None:
-        """Record a duration."""
-        self.counts[bisect_left(BUCKETS_S, took_s)] += 1
-        self.total_s += took_s
-        self._recent.append(took_s)
-
-    def percentiles_s(self, *shares: float) -> list[float | None]:
-        """Return nearest-rank percentiles of the recent durations, for shares from 0 to 1; None if there are none."""
-        ordered = sorted(self._recent)
-        if not ordered:
-            return [None for _ in shares]
-        return [ordered[min(len(ordered) - 1, int(share * len(ordered)))] for share in shares]
+from meshmoe.status.schema import DraftSourceStatus, ServingStatus
 
 
 @dataclass
 class Meters:
-    """Cumulative statistics of a node's own requests since it started.
+    """What a model's engines have done for a node's own requests since it started.
 
     Attributes:
         totals: Sums over the requests that have finished.
-        first_token: Time from the arrival of a request to its first token.
-        between_tokens: Time between two tokens of a request.
         tokens_written: Tokens generated, including those of running requests.
     """
 
     totals: GenerationStats = field(default_factory=GenerationStats)
-    first_token: LatencyMeter = field(default_factory=LatencyMeter)
-    between_tokens: LatencyMeter = field(default_factory=LatencyMeter)
     tokens_written: int = 0
 
     def add(self, stats: GenerationStats) -> None:
@@ -190,7 +152,6 @@ class Serving:
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
         """Run a generation; see `Engine.generate`."""
-        arrived_s = perf_counter()
         outcome = "cancelled"
         images_s = 0.0
 
@@ -213,8 +174,6 @@ class Serving:
 
                 async def watched() -> AsyncIterator[GenerationEvent]:
                     nonlocal outcome
-                    meter = self.meters.first_token
-                    since_s = arrived_s
                     async for event in events:
                         if isinstance(event, FinishEvent):
                             outcome = "finished"
@@ -226,11 +185,7 @@ class Serving:
                             self.meters.add(event.stats)
                         elif isinstance(event, TokenEvent):
                             note_token()
-                            now_s = perf_counter()
                             self.meters.tokens_written += 1
-                            meter.observe(now_s - since_s)
-                            meter = self.meters.between_tokens
-                            since_s = now_s
                         yield event
 
                 yield watched()
@@ -284,7 +239,6 @@ class Serving:
             call_p99_ms=round(1000 * times.p99_s, 3),
             tokens_per_s_now=round(stats.tokens_per_s, 3),
             busy=round(stats.busy, 3),
-            latency=self._latency(),
         )
 
     def mean_lengths(self) -> tuple[int, int]:
@@ -312,17 +266,6 @@ class Serving:
                 rate = accepted / proposed if proposed else None
                 found.append(DraftSourceStatus(source=source, proposed=proposed, accepted=accepted, acceptance=rate))
         return found
-
-    def _latency(self) -> LatencyStatus:
-        first = self.meters.first_token.percentiles_s(0.5, 0.99)
-        between = self.meters.between_tokens.percentiles_s(0.5, 0.99)
-        return LatencyStatus(
-            **{
-                f"{name}_p{share}": None if seconds is None else round(seconds * 1000, 3)
-                for name, pair in (("first_token_ms", first), ("token_ms", between))
-                for share, seconds in zip((50, 99), pair, strict=True)
-            }
-        )
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until none of this node's requests is active, or until the timeout."""

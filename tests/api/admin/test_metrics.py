@@ -23,11 +23,13 @@ def scrape(served: Served) -> dict[tuple[str, str], float]:
 
 
 def test_what_prometheus_reads(served: Served) -> None:
-    meters = served.service.measured
+    usage = served.service.usage.shared_models
     for took_s in (0.0004, 0.003, 0.0031, 700.0):
-        meters.between_tokens.observe(took_s)
-    meters.first_token.observe(0.25)
-    meters.add(GenerationStats(completion_tokens=7, prompt_tokens=3, decode_rounds=12, expert_calls_remote=9))
+        usage.between_tokens.observe(took_s)
+    usage.first_token.observe(0.25)
+    usage.prompt_tokens = 3
+    usage.completion_tokens = 7
+    served.service.measured.add(GenerationStats(decode_rounds=12, expert_calls_remote=9))
     samples = scrape(served)
     assert samples["meshmoe_tokens_total", "completion"] == 7
     assert samples["meshmoe_tokens_total", "prompt"] == 3
