@@ -33,7 +33,7 @@ from meshmoe.core.files import model_path
 from meshmoe.core.nesting import NestingError
 from meshmoe.library.created import CreatedModel
 from meshmoe.library.creating import name_for_created, save_created
-from meshmoe.library.matching import Copy, Match, resolve
+from meshmoe.library.matching import Copy, Names, is_among
 from meshmoe.library.removal import remove_created, remove_model
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
 from meshmoe.node.local.catalog import CatalogEntry
@@ -171,7 +171,7 @@ async def _download_named(request: Request, name: str) -> CatalogEntry | None:
     """Return this node's download with a name. Raises `RequestError` if the name is not this node's to give."""
     registry = registry_of(request)
     for row in await offered_models(request):
-        if resolve(name, [Copy("member", one) for one in row.names], Match.FULL) is None:
+        if not is_among(name, row.names) and Names([Copy("member", row.full_name)]).owner(name) is None:
             continue
         if row.shared is not None or registry.host is None or row.nodes[0] != registry.host.settings.node:
             where = "the mesh" if row.shared is not None else f"node {row.nodes[0]}"

@@ -15,6 +15,7 @@ from meshmoe.library.created import CreatedModel, created_dir, read_created, rec
 from meshmoe.library.creating import delete_created, keep_weights, save_created
 from meshmoe.library.pinning import pin_roots
 from meshmoe.library.places import find_model
+from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.node.local.catalog import Catalog
 from tests.library.hub.registry_support import LLAMA, TEMPLATE, open_registry
 from tests.node.local.catalog.steps import (
@@ -29,7 +30,7 @@ from tests.node.local.catalog.steps import (
     weights_of,
 )
 from tests.node.local.ollama_store import add_to_ollama
-from tests.node.local.support import client_of, in_trio
+from tests.node.local.support import client_of, in_trio, install
 from tests.node.support import open_test_mesh
 
 logger = logging.getLogger(__name__)
@@ -147,6 +148,18 @@ async def test_presets_share_one_load_and_a_shown_modelfile_is_complete(tmp_path
         shown = await post("/api/show", model="tutor")
         assert not {"system", "messages", "license"} & shown.keys()
         assert "seed" not in shown["parameters"]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_creating_a_recommended_name_keeps_the_download_that_has_its_own(source, tmp_path):
+    model = RECOMMENDED[0]
+    download = install(source.parent, tmp_path / "models", model.hub_name)
+    async with open_test_mesh(tmp_path) as mesh:
+        client = await client_of(await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models"), mesh)
+        (await client.post("/api/copy", json={"source": model.hub_name, "destination": model.name})).raise_for_status()
+        names = {one["name"] for one in (await client.get("/api/tags")).json()["models"]}
+    assert (names, (download / source.name).exists()) == ({model.name, model.hub_name}, True)
 
 
 # -- two nodes ---------------------------------------------------------------------------------------------------------
