@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from itertools import cycle, islice
 from pathlib import Path
 
 import trio
@@ -17,6 +19,9 @@ from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine, open
 
 _START_S_MAX = 900.0
 _POLL_S = 0.05
+
+_PORTS = islice(cycle(range(20_000, 32_000)), 20 * (os.getpid() % 600), None)
+"""Ports below the ephemeral ranges. Each process begins elsewhere, so that benchmarks can run side by side."""
 
 
 class Server(ABC):
@@ -98,9 +103,11 @@ class Server(ABC):
 
 
 def free_port() -> int:
-    """Return a port that nothing listens on."""
-    with socket.create_server((LOOPBACK, 0)) as listener:
-        return int(listener.getsockname()[1])
+    """Return a port that nothing listens on, and that the system gives to no connection while a server starts."""
+    while True:
+        port = next(_PORTS)
+        with suppress(OSError), socket.create_server((LOOPBACK, port)):
+            return port
 
 
 def _files(paths: Iterable[Path]) -> list[Path]:
