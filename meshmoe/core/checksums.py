@@ -81,6 +81,16 @@ class Blake2b:
         return self.digest().hex()
 
 
+def blake2b_of(content: bytes | bytearray | memoryview, digest_size: int) -> bytes:
+    """Return the digest that `Blake2b` would. One call into the library takes the place of seven."""
+    ffi = _sodium().ffi
+    digest = ffi.new("unsigned char[]", digest_size)
+    with ffi.from_buffer("unsigned char[]", content) as data:
+        hash_all = _sodium().lib.crypto_generichash_blake2b_salt_personal
+        hash_all(digest, digest_size, data, len(data), b"", 0, _ZEROS, _ZEROS)
+    return bytes(digest)
+
+
 def new_checksum(content: bytes = b"") -> xxh3_128:
     """Return a hash object for computing a checksum incrementally, beginning with some content."""
     return xxh3_128(content)

@@ -9,7 +9,7 @@ import psutil
 from meshmoe.core.system import Memory, system
 
 _DESCRIPTORS_WANTED = 65_536
-"""Each expert that is mapped from a file holds one descriptor, and the largest models have about 25,000."""
+"""Before Python 3.13, each mapped expert holds a descriptor, and the largest models have about 25,000."""
 
 DESCRIPTORS_MIN = 192
 """The process itself needs about 60 descriptors, each peer 12, and each local client one."""

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +21,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import cores
 from meshmoe.core.system import system
+from meshmoe.engine.backends.expert_packing import pack_experts, stored_dtype
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
 from meshmoe.engine.backends.native.drafters.draft_model import DraftWeights
@@ -33,8 +34,7 @@ from meshmoe.engine.backends.transformers.experts import bind_experts
 from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.model.config_file import load_config
-from meshmoe.model.experts import expert_shapes, load_expert_matrices
-from meshmoe.model.formats.tensors import aligned_buffer, scratch_buffer
+from meshmoe.model.experts import expert_shapes
 from meshmoe.model.layout import MoeLayer
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
@@ -47,8 +47,8 @@ from meshmoe.native.cuda import CudaGpu, compile_ahead, find_compiler, open_gpus
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.native.gpu_sources import PROBE_SOURCE, source_of, sources_of_shapes
 from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
-from meshmoe.native.matrix import Matrix, packed_kind
-from meshmoe.native.packed_files import SIZE_BYTES_MIN, DeferredFiles, PackedFiles
+from meshmoe.native.matrix import packed_kind
+from meshmoe.native.packed_files import DeferredFiles, PackedFiles, are_experts_large
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.native.vulkan import device as vulkan
 
@@ -182,8 +182,9 @@ class LoadedModel:
         """
         size_bytes = (self.least_expert_bytes if compact else self.expert_bytes)[expert.layer]
         is_compact = size_bytes < self.expert_bytes[expert.layer]
-        pack = partial(_pack_expert, source, expert, self.dtype, self.rounded, compact=is_compact)
-        found = pack() if in_ram or is_compact else open_expert_store(source, self.files).map(expert, size_bytes, pack)
+        pack = partial(pack_experts, source, self.dtype, self.rounded, compact=is_compact)
+        store = open_expert_store(source, None if in_ram or is_compact else self.files)
+        found = store.map(expert, size_bytes, pack)
         if (file := MappedFile.of(found["up"])) is not None:
             source.mapped_experts.add(file)
         loaded = Expert(found.get("gate"), found["up"], found["down"])
@@ -207,7 +208,7 @@ class LoadedModel:
                 with contextlib.suppress(CheckpointError):  # the node fetches a damaged expert again once it runs
                     weights = self.load_expert(source, stored, in_ram=True)  # no upload releases its pages
             if weights is None:
-                dtype = _kept_in(source, [source.layout.layer_of(experts[0])], self.dtype)
+                dtype = stored_dtype(source, [source.layout.layer_of(experts[0])], self.dtype)
                 weights = Expert.of(random_expert(expert_shapes(source, experts[0].layer, dtype)), self.rounded)
                 weights.table.up.limit = limit_of(self.layers[experts[0].layer].module)
             for expert in experts:
@@ -233,20 +234,6 @@ class LoadedModel:
         return self.modules is None or self.modules.divisible
 
 
-def _pack_expert(
-    source: WeightSource,
-    expert: ExpertId,
-    dtype: torch.dtype,
-    rounded: Kind | None,
-    allocate: Callable[[int], torch.Tensor] = aligned_buffer,
-    *,
-    compact: bool = False,
-) -> Mapping[str, Matrix]:
-    kept_in = _kept_in(source, [source.layout.layer_of(expert)], dtype)
-    published = load_expert_matrices(source, expert, kept_in, scratch_buffer)
-    return Expert.of(published, rounded, compact=compact, allocate=allocate).matrices
-
-
 @contextlib.contextmanager
 def _packing_experts(
     source: WeightSource, files: PackedFiles, dtype: torch.dtype, rounded: Kind | None, sizes: Sequence[int]
@@ -258,12 +245,12 @@ def _packing_experts(
     store = open_expert_store(source, files)
 
     def write(expert: ExpertId) -> None:
-        store.map(expert, sizes[expert.layer], partial(_pack_expert, source, expert, dtype, rounded))
+        store.map(expert, sizes[expert.layer], partial(pack_experts, source, dtype, rounded))
 
     pool = ThreadPoolExecutor(max(1, min(_PACKERS_MAX, cores() - 1)), thread_name_prefix="meshmoe-pack")
     try:
         total_bytes = sum(sizes[expert.layer] for expert in source.experts())
-        if min(sizes) >= SIZE_BYTES_MIN and not store.has_copies() and files.repays_copy(total_bytes):
+        if are_experts_large(min(sizes), total_bytes) and not store.has_copies() and files.repays_copy(total_bytes):
             store.announce_copy(total_bytes)
             for expert in source.experts():
                 pool.submit(write, expert)
@@ -321,9 +308,9 @@ def load_model(
     sizes = packed_expert_bytes(source, dtype, rounded)
     is_unified = any(gpu.integrated for gpu in gpus)
     place: PackedFiles | None = None
-    if files is not None and (is_unified or max(sizes) >= SIZE_BYTES_MIN):
+    if files is not None and (is_unified or are_experts_large(max(sizes), source.expert_bytes_total)):
         with contextlib.suppress(OSError):
-            stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
+            stored = str(stored_dtype(source, source.layers, dtype)).removeprefix("torch.")
             place = files(stored if weights == "published" else weights)
     may_be_native = decode != "generic" and source.family in FAMILIES
     is_repaid = place is not None and place.repays_copy(source.trunk_bytes - source.table_bytes)
@@ -422,7 +409,7 @@ def _compile_ahead(
         return
     kinds = set[Kind]()
     for layer in {_form_of(layer): layer for layer in source.layout.layers}.values():
-        gate, up, down, *_ = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
+        gate, up, down, *_ = expert_shapes(source, layer.ordinal, stored_dtype(source, [layer], dtype))
         kinds.update(packed_kind(matrix.scheme, rounded) for matrix in (gate, up, down) if matrix is not None)
     for gpu in compiling:
         with contextlib.suppress(GpuError):
@@ -582,7 +569,7 @@ def packed_expert_bytes(
     def size_of(layer: MoeLayer) -> int:
         kind = _form_of(layer)
         if kind not in known:
-            shapes = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
+            shapes = expert_shapes(source, layer.ordinal, stored_dtype(source, [layer], dtype))
             try:
                 known[kind] = expert_bytes(shapes, rounded, compact=compact)
             except ValueError as error:
@@ -595,14 +582,6 @@ def packed_expert_bytes(
 def _form_of(layer: MoeLayer) -> tuple[object, ...]:
     """Return a key that is equal for layers whose experts have the same shapes and quantization."""
     return tuple((piece.spec, piece.part, piece.parameter) for piece in layer.pieces)
-
-
-def _kept_in(source: WeightSource, layers: Iterable[MoeLayer], wanted: torch.dtype) -> torch.dtype:
-    """The dtype in which plain experts of some layers are kept: as stored, unless less memory is wanted."""
-    # A configuration may name a narrower dtype than its weights have.
-    pieces = (piece.spec.torch_dtype for layer in layers if layer.plain for piece in layer.pieces)
-    stored = max((source.dtype, *pieces), key=lambda dtype: dtype.itemsize)
-    return wanted if wanted.itemsize < stored.itemsize else stored
 
 
 def _eos_ids(trunk: Any, tokenizer: Any) -> frozenset[int]:

@@ -9,10 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from meshmoe.chat.defaults import Modelfile
@@ -279,6 +280,30 @@ class Checkpoint(WeightSource):
             self._files.read_runs_into(key, runs, 0, out)
         self._verify(UnitName.of_expert(expert), 0, pieces)
 
+    def read_experts(self, experts: Sequence[ExpertId], allocate: Callable[[int], torch.Tensor]) -> memoryview:
+        """See `WeightSource.read_experts`. Neighbors in a tensor that stacks all experts take one read together."""
+        if len(experts) == 1:
+            return self.read_expert_unit(experts[0], allocate)
+        layer = self.layout.layer_of(max(experts))
+        content = bytes_of(allocate(len(experts) * layer.expert_bytes))
+        units = np.frombuffer(content, np.uint8).reshape(len(experts), -1)
+        for piece in layer.pieces:
+            size_bytes = piece.spec.size_bytes
+            parts = units[:, piece.offset_bytes : piece.offset_bytes + size_bytes]
+            if piece.is_stacked:
+                for rows in _neighbors(experts):
+                    stacked = np.empty_like(parts[rows])
+                    self._files.read_into(piece.key_of(0), experts[rows.start].index * size_bytes, stacked.ravel().data)
+                    parts[rows] = stacked
+                continue
+            for expert, part in zip(experts, parts, strict=True):
+                runs = piece.place_of(expert.index, layer.n_experts)
+                self._files.read_runs_into(piece.key_of(expert.index), runs, 0, part.data)
+        if self._manifest is not None:
+            for expert, unit in zip(experts, units, strict=True):
+                self._verify(UnitName.of_expert(expert), 0, [unit.data])
+        return content
+
     def evict_expert(self, expert: ExpertId) -> None:
         """Drop an expert from the page cache, except for columns, whose pages also hold other slices."""
         for key, runs, size_bytes in self._expert_segments(expert).parts:
@@ -424,6 +449,12 @@ class Checkpoint(WeightSource):
             self._files.read_runs_into(key, runs, within, out[position - offset_bytes : stop - offset_bytes])
             position = stop
         return out
+
+
+def _neighbors(experts: Sequence[ExpertId]) -> list[slice]:
+    """Divide some experts of one layer into the ranges whose indices are consecutive."""
+    gaps = [at for at, (before, expert) in enumerate(pairwise(experts), 1) if expert.index != before.index + 1]
+    return [slice(begin, end) for begin, end in pairwise([0, *gaps, len(experts)])]
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from meshmoe.model.formats.tensors import (
 from meshmoe.model.gguf.matrices import gguf_matrix
 from meshmoe.model.layout import MoeLayer, Piece
 from meshmoe.model.store.source import WeightSource
-from meshmoe.native.matrix import ExpertMatrices, StoredMatrix, dequantize, plain_matrix
+from meshmoe.native.matrix import GGUF_BLOCKS, ExpertMatrices, StoredMatrix, dequantize, plain_matrix
 
 _LOCK = threading.Lock()
 _PLACES: WeakKeyDictionary[Architecture, dict[Any, tuple[int, ...] | None]] = WeakKeyDictionary()
@@ -124,6 +124,23 @@ def expert_shapes(source: WeightSource, ordinal: int, dtype: torch.dtype | None 
         if piece.part in ("divisor", DENOMINATOR):
             tensor.fill_(1)
     return _stored_matrices(source.architecture, dataclasses.replace(layer, pieces=pieces), 0, blank)
+
+
+def matrices_in_unit(architecture: Architecture, layer: MoeLayer) -> dict[str, tuple[int, StoredMatrix]]:
+    """Return each matrix's offset in a layer's units, with a placeholder for it, by its name in `ExpertMatrices`.
+
+    The result is empty unless a unit consists of nothing but matrices of GGUF blocks, each of them in one range.
+    """
+    if not all(piece.spec.dtype in GGUF_BLOCKS for piece in layer.pieces):
+        return {}
+    unit = torch.empty(layer.expert_bytes, dtype=torch.uint8)
+    pieces = [view_as(unit[piece.offset_bytes :][: piece.spec.size_bytes], piece.spec) for piece in layer.pieces]
+    stored = _stored_matrices(architecture, layer, 0, pieces)
+    named = {"gate": stored.gate, "up": stored.up, "down": stored.down}
+    found = {name: (one.codes.data_ptr() - unit.data_ptr(), one) for name, one in named.items() if one is not None}
+    are_views = all(0 <= offset < layer.expert_bytes and one.codes.is_contiguous() for offset, one in found.values())
+    is_whole = sum(one.codes.nbytes for _, one in found.values()) == layer.expert_bytes
+    return found if are_views and is_whole else {}
 
 
 def plain_matrices(form: ExpertForm, weights: ExpertWeights) -> ExpertMatrices:

@@ -94,6 +94,11 @@ class Piece:
         """Whether the checkpoint's tensor holds all experts of the layer."""
         return INDEX_MARK not in self.key
 
+    @property
+    def is_stacked(self) -> bool:
+        """Whether the experts' parts follow each other in one tensor, each of them in a single range."""
+        return self.fused and self.runs == 1 and split_axis(self.key)[1] is not None
+
     def key_of(self, index: int) -> str:
         """The checkpoint key of expert ``index``'s tensor."""
         return split_axis(self.key)[0].replace(INDEX_MARK, str(index))

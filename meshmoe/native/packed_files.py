@@ -25,6 +25,7 @@ import re
 import shutil
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
@@ -66,6 +67,9 @@ _UNUSED_S = 30 * 86_400
 SIZE_BYTES_MIN = 256 << 10
 """Smaller matrices are not cached, because packing them is as fast as opening a file."""
 
+_EXPERTS_BYTES_MIN = 256 << 20
+"""Small experts have files all the same if they take this much together, because a node may have to page them."""
+
 _COPY_BYTES_MIN = 128 << 20
 """Fewer weights are packed in a fraction of a second, so a copy of them does not make loading noticeably faster."""
 
@@ -73,6 +77,16 @@ _COPY_SHARE_MAX = 0.2
 """The share of the free disk space that a copy may take if it only makes loading faster."""
 
 _MAPPERS_MAX = 8
+
+
+def are_experts_large(expert_bytes: int, total_bytes: int) -> bool:
+    """Return whether a model's experts are mapped from files, given the size of one and that of all."""
+    return expert_bytes >= SIZE_BYTES_MIN or total_bytes >= _EXPERTS_BYTES_MIN
+
+
+def are_experts_many_and_small(expert_bytes: int, total_bytes: int) -> bool:
+    """Return whether a model's experts are mapped although none of them is worth a file of its own."""
+    return expert_bytes < SIZE_BYTES_MIN and total_bytes >= _EXPERTS_BYTES_MIN
 
 
 class _SharedLock:
@@ -115,6 +129,7 @@ class PackedFiles:
         self._mapped = WeakSet[MappedFile]()
         self._mapped_lock = threading.Lock()
         self._ahead = dict[str, Future[Mapping[str, Matrix] | None]]()
+        self._other_parts: dict[tuple[str, int], dict[str, Matrix]] = {}
         self._open_directory()
         for other in packed_models(root):
             if other.layout < LAYOUT or other.used_s < time.time() - _UNUSED_S:
@@ -139,7 +154,7 @@ class PackedFiles:
             return found
         path = self._directory / name
         origin = self._origin(name)
-        if not self.is_worth_a_file(size_bytes) or not self._has_room(size_bytes):
+        if not self._has_room(size_bytes):
             return make()
         part = path.with_name(f"{name}.part")
         try:
@@ -161,6 +176,28 @@ class PackedFiles:
             with contextlib.suppress(OSError):
                 system.remove(part)
             os.close(descriptor)
+
+    def load_part(
+        self, name: str, place: int, size_bytes: int, make: Callable[[], Sequence[Mapping[str, Matrix]]]
+    ) -> Mapping[str, Matrix]:
+        """Like `load`, for one of several sets of matrices that share a file. ``make`` packs all of them.
+
+        The other sets of the latest file are kept for the next calls, and each is handed out once. A set that is asked
+        for again, as after damage, thus comes from a file that has been verified again.
+        """
+
+        def make_all() -> dict[str, Matrix]:
+            return {f"{at} {key}": matrix for at, part in enumerate(make()) for key, matrix in part.items()}
+
+        found = self._other_parts.pop((name, place), None)
+        if found is None or any(file.is_modified() for file in {*map(MappedFile.of, found.values())} if file):
+            parts = defaultdict[tuple[str, int], dict[str, Matrix]](dict)
+            for label, matrix in self.load(name, size_bytes, make_all).items():
+                at, key = label.split()
+                parts[name, int(at)][key] = matrix
+            found = parts.pop((name, place))
+            self._other_parts = parts
+        return found
 
     def find(self, name: str) -> Mapping[str, Matrix] | None:
         """Verify and map the matrices of a file. Returns None if it is missing or damaged. Safe on any thread."""
@@ -196,6 +233,7 @@ class PackedFiles:
 
     def unmap(self) -> None:
         """Unmap all files that this object has mapped. Nothing may compute with their matrices afterwards."""
+        self._other_parts = {}
         with self._mapped_lock:
             for file in list(self._mapped):
                 file.close()
@@ -208,7 +246,7 @@ class PackedFiles:
         return os.path.exists(self._directory / name)  # noqa: PTH110 - it never raises
 
     def is_worth_a_file(self, size_bytes: int) -> bool:
-        """Return whether packed matrices of this size are mapped from a file."""
+        """Return whether packed matrices of the trunk with this size are mapped from a file."""
         return size_bytes >= SIZE_BYTES_MIN
 
     def expert_files(self) -> list[Path]:
@@ -249,6 +287,8 @@ class PackedFiles:
                 digest.update(part.encode())
                 digest.update(content)
         size_bytes = sum(matrix.size_bytes for matrix in matrices)
+        if not self.is_worth_a_file(size_bytes):
+            return list(matrices)
         return list(self.load(TRUNK_PREFIX + digest.hexdigest()[:40], size_bytes, lambda: named).values())
 
     def remove_unused_trunk(self) -> None:
@@ -266,6 +306,7 @@ class PackedFiles:
     def close(self) -> None:
         """Release the directory's lock."""
         self._ahead.clear()
+        self._other_parts = {}
         self._lock = None
 
     def is_shared(self) -> bool:
@@ -311,8 +352,6 @@ class DeferredFiles(PackedFiles):
 
     def load(self, name: str, size_bytes: int, make: Callable[[], Mapping[str, Matrix]]) -> Mapping[str, Matrix]:
         """See `PackedFiles`."""
-        if not self.is_worth_a_file(size_bytes):
-            return make()
         if name not in self._kept:
             self._kept[name] = make()
         return _with_own_tables(self._kept[name])
@@ -407,14 +446,17 @@ def pack_trunk(
     that `LAYOUT` does not cover. If it exists, nothing is packed.
     """
 
-    def make() -> dict[str, Matrix]:
-        return {str(at): pack(stored, bias, rounded, threads=cores()) for at, stored in enumerate(matrices)}
-
     kinds = [packed_kind(stored.scheme, rounded) for stored in matrices]
     size_bytes = sum(
         packed_bytes(kind, stored.outputs, stored.inputs, stored.group or stored.inputs)
         for kind, stored in zip(kinds, matrices, strict=True)
     )
+    # Counting the cores takes longer than packing a small matrix.
+    threads = cores() if size_bytes >= SIZE_BYTES_MIN else 1
+
+    def make() -> dict[str, Matrix]:
+        return {str(at): pack(stored, bias, rounded, threads=threads) for at, stored in enumerate(matrices)}
+
     if files is None or not files.is_worth_a_file(size_bytes):
         return list(make().values())
     contents = (

@@ -32,15 +32,18 @@ from meshmoe.core.checksums import CHECKSUM_BYTES, checked, checksum_of_start, n
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.system import system
 from meshmoe.native.library import MatrixTable
-from meshmoe.native.matrix import LAYOUT, PANEL, Matrix, Scheme, restore, restored_row_bytes, schemes_of
+from meshmoe.native.matrix import LAYOUT, PANEL, Matrix, Scheme, StoredMatrix, restore, restored_row_bytes, schemes_of
 
 _ALIGNMENT_BYTES = 64
 _LENGTH_BYTES = 8
 _TAIL_BYTES = 4096
 """One read of this much nearly always has the whole index."""
 
-_WRITE_BYTES = 8 << 20
-"""Linux caches a file in pages that are no larger than its writes, and an expert is read faster from a huge page."""
+REORDERED = frozenset(
+    Scheme(name)
+    for name in ("Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "IQ4_NL", "IQ4_XS")
+)
+"""The schemes whose packing only reorders and inverts bits, so that any bytes can be restored."""
 
 _LAYOUT_IN_VARIANT = re.compile(r"-(\d+)\b")
 
@@ -133,6 +136,18 @@ class Original:
         rest = b"".join(content[begin:end] for begin, end in _gaps(spans, len(original)))
         return cls(variant, len(original), tuple(spans), rest)
 
+    @classmethod
+    def known(cls, variant: str, stored: Mapping[str, tuple[int, StoredMatrix]]) -> Original | None:
+        """Return what `of` would find in a content that consists of these matrices, each at its offset.
+
+        Returns None if that depends on the content. Restoring and comparing takes three times as long as packing.
+        """
+        if not stored or not all(matrix.scheme in REORDERED for _, matrix in stored.values()):
+            return None
+        spans = [_Span(at, at + matrix.codes.nbytes, name, matrix.scheme) for name, (at, matrix) in stored.items()]
+        spans.sort(key=lambda span: span.begin)
+        return cls(variant, spans[-1].end, tuple(spans), b"")
+
 
 def _equal(one: NDArray[np.uint8], other: NDArray[np.uint8]) -> bool:
     return np.array_equal(one[:_ALIGNMENT_BYTES], other[:_ALIGNMENT_BYTES]) and np.array_equal(one, other)
@@ -159,35 +174,36 @@ def write_matrices(
     """Replace the content of an open file with these matrices. ``origin`` identifies the weights. Raises `OSError`."""
     if os.fstat(descriptor).st_size:  # ext4 writes a truncated file out when it is closed, which delays every sync
         os.ftruncate(descriptor, 0)
+    parts: list[bytes | memoryview] = []
+    end_bytes = 0
+
+    def put(content: memoryview) -> int:
+        nonlocal end_bytes
+        begin = end_bytes + -end_bytes % _ALIGNMENT_BYTES
+        parts.extend((bytes(begin - end_bytes), content))
+        end_bytes = begin + len(content)
+        return begin
+
+    entries = {}
+    for name, matrix in matrices.items():
+        offsets = {part: put(content) for part, content in arrays_of(matrix).items()}
+        entries[name] = _Entry(
+            **{field: getattr(matrix.table, field) for field in NUMBERS},
+            panels=offsets.get("panels", 0),
+            bias=offsets.get("bias"),
+            perm=offsets.get("perm"),
+        )
+    index = _Index(entries, origin=origin)
+    if original is not None:
+        rest = put(memoryview(original.rest))
+        index = _Index(entries, original.variant, original.size_bytes, original.spans, rest, origin)
+    encoded = with_checksum(msgspec.msgpack.encode(index))
+    parts.append(encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little"))
     checksum = new_checksum()
-    with os.fdopen(os.dup(descriptor), "wb", _WRITE_BYTES) as file:
-
-        def write(content: bytes | memoryview) -> None:
-            checksum.update(content)
-            file.write(content)
-
-        def put(content: memoryview) -> int:
-            write(bytes(-file.tell() % _ALIGNMENT_BYTES))
-            begin = file.tell()
-            write(content)
-            return begin
-
-        entries = {}
-        for name, matrix in matrices.items():
-            offsets = {part: put(content) for part, content in arrays_of(matrix).items()}
-            entries[name] = _Entry(
-                **{field: getattr(matrix.table, field) for field in NUMBERS},
-                panels=offsets.get("panels", 0),
-                bias=offsets.get("bias"),
-                perm=offsets.get("perm"),
-            )
-        index = _Index(entries, origin=origin)
-        if original is not None:
-            rest = put(memoryview(original.rest))
-            index = _Index(entries, original.variant, original.size_bytes, original.spans, rest, origin)
-        encoded = with_checksum(msgspec.msgpack.encode(index))
-        write(encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little"))
-        file.write(checksum.digest())
+    for part in parts:
+        checksum.update(part)
+    # Linux caches a file in pages that are no larger than its writes, and an expert is read faster from a huge page.
+    system.write_parts(descriptor, [*parts, checksum.digest()])
 
 
 class _OpenFile(NamedTuple):
@@ -343,7 +359,7 @@ class MappedFile:
                 if os.path.samestat(status, self._status):
                     self._status = status
                     return checksum_of_start(file.fileno(), checked_bytes) == self._checksum
-            if self._mapping.size() < len(self._mapping):
+            if system.has_shrunk(self._mapping):
                 return False
         except OSError:
             return False

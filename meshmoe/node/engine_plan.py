@@ -30,7 +30,7 @@ from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
 from meshmoe.model.store.forms import Conditions, Form, form_of
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.peers import GossipDriver, Peers
 from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.vision import VisionService
@@ -283,7 +283,7 @@ def pool_for(
     """Create the pool for the experts' part of an offer. Raises `CapacityError` if one ``must_fit`` and none does."""
     sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
     capacity_bytes = expert_memory_bytes(offer, needs)
-    lacks_space = not maps and settings.packed_copy != "off" and min(sizes) >= SIZE_BYTES_MIN
+    lacks_space = not maps and settings.packed_copy != "off" and are_experts_large(min(sizes), sum(sizes))
     if lacks_space and any(gpu.integrated for gpu in model.gpus):
         _log.warning(
             "%s has no space for the packed weights, so those on the GPU take RAM twice: keep %s free on that disk",

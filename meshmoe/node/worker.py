@@ -23,7 +23,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import placement_sizes
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.memory.needs import MemoryOffer
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.calls import Home
@@ -64,9 +64,6 @@ from meshmoe.state.settings import NodeSettings
 
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""
-
-_RESUMED_BYTES_MIN = 256 << 20
-"""Small experts of less than this in all are fetched again in moments, so their plan is not stored."""
 
 _SHARING_BYTES = 32 << 20
 """What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
@@ -325,7 +322,7 @@ async def open_worker(
         account.track("sharing", lambda: Usage(_SHARING_BYTES))
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
         network.peers.row_bytes = known.row_bytes
-        is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN or known.total_bytes >= _RESUMED_BYTES_MIN
+        is_large = are_experts_large(min(model.expert_bytes), known.total_bytes)  # Others are fetched in moments.
         plans = None
         if is_large or source.planned:
             fits = custody.budget.size_of(ExpertSet.of(source.planned)) <= custody.budget.memory_bytes

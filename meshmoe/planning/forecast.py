@@ -42,7 +42,7 @@ from meshmoe.mesh.placement.cost.request_time import contributions, idle_speeds,
 from meshmoe.mesh.placement.cost.token_time import TokenTimes, layer_costs, layer_times, layers_held, token_times, worth
 from meshmoe.mesh.placement.demand import smoothed, unseen_share
 from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.planning.agreed import agreed
 from meshmoe.planning.gpu_speeds import with_gpu
 from meshmoe.planning.machines import describe, offer_of
@@ -211,7 +211,7 @@ def profiles_of(topology: Topology) -> dict[str, Profile]:
 
 def machine_of(profile: Profile, capacity: Capacity, model: ModelBytes) -> Machine:
     """Return the cost model's machine for a profile."""
-    is_mapped = int(model.expert_bytes.max()) >= SIZE_BYTES_MIN
+    is_mapped = are_experts_large(int(model.expert_bytes.max()), model.total_bytes)
     machine = Machine(
         min(model.total_bytes, capacity.resolve(model.total_bytes)),
         1 / (profile.memory_rate_bytes_per_s or READ_BYTES_PER_S),

@@ -239,7 +239,7 @@ def _fit(name: str, profile: Profile, needs: ModelNeeds) -> ProfileFit:
 
 
 def _show(found: ModelInfo) -> None:
-    from meshmoe.native.packed_files import SIZE_BYTES_MIN
+    from meshmoe.native.packed_files import are_experts_large
 
     console = Console(highlight=False)
     experts = sorted(set(found.experts_per_layer))
@@ -270,7 +270,7 @@ def _show(found: ModelInfo) -> None:
         )
     elif not math.isclose(found.memory_bytes, found.expert_bytes_total, rel_tol=0.05):
         console.print(f"memory   {format_size(found.memory_bytes)} of {part}s")
-    if max(found.expert_bytes) >= SIZE_BYTES_MIN and not (path / "manifest.msgpack").exists():
+    if are_experts_large(max(found.expert_bytes), found.memory_bytes) and not (path / "manifest.msgpack").exists():
         console.print(f"disk     a node also keeps a packed copy in {cache_dir() / PACKED}: see `meshmoe disk`")
     if found.top_k:
         console.print(f"decode   reads {format_size(found.touched_bytes)} of weights per token, across all nodes")

@@ -140,6 +140,19 @@ class System(ABC):
             rest = rest[written:]
             offset_bytes = offset_bytes + written
 
+    def write_parts(self, descriptor: int, parts: Sequence[bytes | memoryview]) -> None:
+        """Write some bytes one after the other from the start of a file, with one call where the system can."""
+        written = self._write_some_parts(descriptor, parts)
+        offset_bytes = 0
+        for part in parts:
+            if written < offset_bytes + len(part):
+                done = max(0, written - offset_bytes)
+                self.write_at(descriptor, part[done:], offset_bytes + done)
+            offset_bytes += len(part)
+
+    def _write_some_parts(self, descriptor: int, parts: Sequence[bytes | memoryview]) -> int:
+        return 0
+
     @abstractmethod
     def _write_some_at(self, descriptor: int, data: memoryview, offset_bytes: int) -> int: ...
 
@@ -266,6 +279,10 @@ class System(ABC):
         """
         access = mmap.ACCESS_COPY if copy else mmap.ACCESS_READ
         return mmap.mmap(descriptor, size_bytes, access=access, offset=offset_bytes)
+
+    def has_shrunk(self, mapping: mmap.mmap) -> bool:
+        """Return whether a mapped file has lost its last page. Windows lets nobody shorten such a file."""
+        return False
 
     def explain_mapping_faults(self, line: str, exit_code: int) -> None:
         """Make the process print a line and exit if a mapped file shrinks or cannot be read, where that is possible."""

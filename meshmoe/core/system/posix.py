@@ -19,11 +19,17 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, NoReturn
+from typing import IO, Any, NoReturn
 
 from meshmoe.core.system.base import TRANSFER_BYTES_MAX, Advice, InterfaceKind, System, UserDir
 
 _USER_DIRS = {"state": ".local/state", "cache": ".cache", "data": ".local/share", "config": ".config"}
+
+_WITHOUT_DESCRIPTOR: dict[str, Any] = {"trackfd": False} if sys.version_info >= (3, 13) else {}
+"""A node may map more experts than it may have descriptors."""
+
+_PARTS_MAX = 1024
+"""IOV_MAX of Linux and macOS."""
 
 _LAST_LINE_S = 1.0
 """How long a process that must end waits for the reader of its log."""
@@ -56,6 +62,26 @@ class Posix(System):
 
     def _write_some_at(self, descriptor: int, data: memoryview, offset_bytes: int) -> int:
         return os.pwrite(descriptor, data, offset_bytes)
+
+    def _write_some_parts(self, descriptor: int, parts: Sequence[bytes | memoryview]) -> int:
+        fits = sum(map(len, parts)) <= TRANSFER_BYTES_MAX
+        return os.pwritev(descriptor, parts[:_PARTS_MAX], 0) if fits else 0
+
+    def map_file(self, descriptor: int, size_bytes: int = 0, offset_bytes: int = 0, *, copy: bool = False) -> mmap.mmap:
+        access = mmap.ACCESS_COPY if copy else mmap.ACCESS_READ
+        return mmap.mmap(descriptor, size_bytes, access=access, offset=offset_bytes, **_WITHOUT_DESCRIPTOR)
+
+    def has_shrunk(self, mapping: mmap.mmap) -> bool:
+        reader, writer = os.pipe()
+        try:
+            with memoryview(mapping) as content:
+                os.write(writer, content[-1:])  # The kernel reports an error where this process would get SIGBUS.
+        except OSError:
+            return True
+        finally:
+            os.close(reader)
+            os.close(writer)
+        return False
 
     def sync_directory(self, directory: Path) -> None:
         descriptor = os.open(directory, os.O_RDONLY)

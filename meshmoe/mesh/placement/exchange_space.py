@@ -15,7 +15,7 @@ def exchange_bytes(memory_bytes: int, expert_bytes: int) -> int:
     """Return the space that a node keeps free, given its memory for experts and the size of the largest.
 
     Each round of an exchange waits for a sync, for gossip and for a question. Space for one expert is enough as a rule,
-    because a node that maps its experts may overdraw its capacity. Small ones are not mapped, and get space for more.
+    because a node that maps its experts may overdraw its capacity. Small ones may be unmapped, and get space for more.
     """
     if expert_bytes >= SMALL_BYTES or memory_bytes < _HELD_MIN * expert_bytes:
         return expert_bytes

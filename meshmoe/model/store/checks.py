@@ -14,12 +14,13 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from weakref import WeakMethod
 
-from xxhash import xxh3_64
+from xxhash import xxh3_64, xxh3_64_intdigest
 
-from meshmoe.model.store.unit_names import UnitName, new_digest
+from meshmoe.core.checksums import blake2b_of
+from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, new_digest
 
 _BLOCK_BYTES = 1 << 20
 _BLOCKS_MAX = 1 << 17
@@ -77,6 +78,12 @@ class UnitHash:
         return self._blocks.checksums
 
 
+def hash_expert(content: memoryview) -> tuple[bytes, list[int]]:
+    """Return the digest of an expert's whole unit, and the checksums of its blocks."""
+    blocks = pairwise([0, *_block_ends(len(content))])
+    return blake2b_of(content, DIGEST_BYTES), [xxh3_64_intdigest(content[begin:end]) for begin, end in blocks]
+
+
 class UnitChecks:
     """The block checksums of the units whose digest this process has verified. Thread-safe."""
 
@@ -93,9 +100,9 @@ class UnitChecks:
         """Return a hash object for a unit of this size."""
         return UnitHash(self._ends(unit, size_bytes))
 
-    def trust(self, unit: UnitName, state: UnitHash) -> None:
+    def trust(self, unit: UnitName, checksums: list[int]) -> None:
         """Keep the checksums of a unit whose digest is the manifest's."""
-        self._known[unit] = state.checksums
+        self._known[unit] = checksums
 
     def to_cache(self) -> dict[str, list[int]]:
         """Return the checksums of the verified units, by their paths."""
@@ -146,7 +153,7 @@ class UnitChecks:
                     state.update(chunk)
                 if state.digest() != digest:
                     return False
-                self.trust(unit, state)
+                self.trust(unit, state.checksums)
                 if is_whole:
                     return True
         if begin == end or end > size_bytes:

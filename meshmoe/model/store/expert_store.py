@@ -6,8 +6,8 @@
     a `PartialStore`        ``experts/LLL-EEE.bin`` in that    replaces that file, unless packing loses bytes;
                                                                then in the cache
 
-`meshmoe.model.store.forms` says which experts are mapped. Such an expert stays in RAM all the same if it is smaller
-than 256 KiB, or if the disk is nearly full.
+`meshmoe.model.store.forms` says which experts are mapped. Such an expert stays in RAM all the same if the model is tiny
+(`meshmoe.native.packed_files.are_experts_large`), or if the disk is nearly full.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 from torch import Tensor
@@ -30,15 +30,18 @@ from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName, expert_files
 from meshmoe.native.matrix import Matrix
-from meshmoe.native.packed_files import DeferredFiles, PackedFiles
+from meshmoe.native.packed_files import DeferredFiles, PackedFiles, are_experts_large, are_experts_many_and_small
 
 logger = logging.getLogger(__name__)
 
 _COMPACT = "-compact"
 """Ends the names of the files that earlier releases wrote for compact experts. They are deleted."""
 
-type _Pack = Callable[[Callable[[int], Tensor]], Mapping[str, Matrix]]
-"""Reads an expert, and packs its matrices into the RAM that its argument allocates."""
+_SHARED_COPY_BYTES = 2 << 20
+"""Experts that are too small for a file each share files of about this size in the cache."""
+
+type _Pack = Callable[[Sequence[ExpertId], Callable[[int], Tensor]], Sequence[Mapping[str, Matrix]]]
+"""Reads some experts of a layer, and packs the matrices of each into RAM that the second argument allocates."""
 
 
 class ExpertStore:
@@ -93,18 +96,44 @@ class ExpertStore:
             CheckpointError: The expert is not here, is damaged, or cannot be read.
         """
         cache = self._cache
-        if cache is None:
-            return pack(aligned_buffer)
+        if cache is None or not self._are_large(size_bytes):
+            return pack([expert], aligned_buffer)[0]
+        experts = self._sharing_copy(expert)
+        name = self._copy_name(expert)
+        if len(experts) > 1:
+            place = expert.index - experts[0].index
+            return cache.load_part(name, place, size_bytes * len(experts), partial(pack, experts, aligned_buffer))
 
         def pack_and_evict() -> Mapping[str, Matrix]:
-            matrices = pack(aligned_buffer)
-            cache.remove(_copy_name(expert) + _COMPACT)
-            self.source.evict_expert(expert)  # the new file reuses these pages, instead of taking as many again
+            (matrices,) = pack(experts, aligned_buffer)
+            if not isinstance(cache, DeferredFiles):  # The bytes of a deferred copy have yet to be hashed.
+                cache.remove(name + _COMPACT)
+                self.source.evict_expert(expert)  # the new file reuses these pages, instead of taking as many again
             return matrices
 
-        # The bytes of a deferred copy have yet to be hashed.
-        evicts = cache.is_worth_a_file(size_bytes) and not isinstance(cache, DeferredFiles)
-        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if evicts else partial(pack, aligned_buffer))
+        return cache.load(name, size_bytes, pack_and_evict)
+
+    def _sharing_copy(self, expert: ExpertId) -> Sequence[ExpertId]:
+        """Return the experts whose packed copies are in one file with that of an expert."""
+        layer = self.source.layout.layer_of(expert)
+        count = self._experts_per_copy(expert)
+        first = expert.index - expert.index % count
+        return _experts_in(expert.layer, range(first, min(first + count, layer.n_experts)))
+
+    def _experts_per_copy(self, expert: ExpertId) -> int:
+        """Return how many experts share a file. A node that has received its experts may lack the neighbors of one."""
+        size_bytes = self.source.expert_bytes(expert)
+        if self.is_from_peers or not are_experts_many_and_small(size_bytes, self.source.expert_bytes_total):
+            return 1
+        return _SHARED_COPY_BYTES // size_bytes
+
+    def _copy_name(self, expert: ExpertId) -> str:
+        count = self._experts_per_copy(expert)
+        name = f"{expert.layer:03}-{expert.index - expert.index % count:03}"
+        return name if count == 1 else f"{name}-{count}"
+
+    def _are_large(self, size_bytes: int) -> bool:
+        return are_experts_large(size_bytes, self.source.expert_bytes_total)
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
         """Return whether every expert could have a packed file, since any of them may come to this node.
@@ -113,13 +142,13 @@ class ExpertStore:
             packed_bytes: The size of a packed expert, by layer.
             is_rounded: Whether ``--weights`` quantizes plain weights.
         """
-        if self._cache is None or not self._cache.is_worth_a_file(min(packed_bytes)):
+        if self._cache is None or not self._are_large(min(packed_bytes)):
             return False
         return self._cache.has_space_for_experts(sum(packed_bytes[expert.layer] for expert in self.source.experts()))
 
     def has_copy(self, expert: ExpertId) -> bool:
         """Return whether the cache has a packed copy of an expert."""
-        return self._cache is not None and self._cache.has(_copy_name(expert))
+        return self._cache is not None and self._cache.has(self._copy_name(expert))
 
     def has_copies(self) -> bool:
         """Return whether the cache has a packed copy of any expert."""
@@ -142,7 +171,7 @@ class ExpertStore:
         """Delete the packed copies of some experts from the cache."""
         if self._cache is None:
             return
-        for name in map(_copy_name, experts):
+        for name in set(map(self._copy_name, experts)):
             self._cache.remove(name)
             self._cache.remove(name + _COMPACT)
 
@@ -181,22 +210,23 @@ class _PeerStore(ExpertStore):
         return self.source.directory
 
     def map(self, expert: ExpertId, size_bytes: int, pack: _Pack) -> Mapping[str, Matrix]:
+        def pack_briefly() -> Mapping[str, Matrix]:
+            """The packed matrices are only written, and then mapped."""
+            return pack([expert], partial(scratch_buffer, purpose="packing"))[0]
+
         found = None
-        if self._cache is not None and self._cache.is_worth_a_file(size_bytes):
-            # The packed matrices are only written, and then mapped.
-            pack_briefly = partial(pack, partial(scratch_buffer, purpose="packing"))
+        if self._cache is not None and self._are_large(size_bytes):
             found = self.source.map_expert(expert, self._cache.variant, size_bytes, pack_briefly)
         return found or super().map(expert, size_bytes, pack)
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
-        if self._cache is None or not self._cache.is_worth_a_file(min(packed_bytes)):
+        if self._cache is None or not self._are_large(min(packed_bytes)):
             return False
         try:
             if not self._is_packed_in_place(is_rounded=is_rounded):
                 return super().can_page(packed_bytes, is_rounded=is_rounded)
-            lacking_bytes = sum(
-                packed_bytes[expert.layer] for expert in ExpertSet.of(self.source.experts()) - self.stored()
-            )
+            lacking = ExpertSet.of(self.source.experts()) - self.stored()
+            lacking_bytes = sum(packed_bytes[layer] * bits.bit_count() for layer, bits in lacking.layers().items())
             return not lacking_bytes or lacking_bytes + SPARE_BYTES <= shutil.disk_usage(self.directory).free
         except OSError:
             return False
@@ -232,5 +262,6 @@ def open_expert_store(source: WeightSource, cache: PackedFiles | None) -> Expert
     return (_PeerStore if isinstance(source, PartialStore) else ExpertStore)(source, cache)
 
 
-def _copy_name(expert: ExpertId) -> str:
-    return f"{expert.layer:03}-{expert.index:03}"
+@lru_cache(maxsize=16)
+def _experts_in(layer: int, indices: range) -> Sequence[ExpertId]:
+    return tuple(ExpertId(layer, index) for index in indices)

@@ -16,10 +16,10 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from itertools import pairwise
+from itertools import batched, pairwise
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -35,7 +35,7 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.formats.tensors import BLOCKS, TensorSpec, read_range, scratch_buffer
 from meshmoe.model.layout import INDEX_MARK, Layout, MoeLayer, split_axis
-from meshmoe.model.store.checks import UnitChecks, UnitHash
+from meshmoe.model.store.checks import UnitChecks, UnitHash, hash_expert
 from meshmoe.model.store.source import Progress, WeightSource
 from meshmoe.model.store.unit_names import (
     DIGEST_BYTES,
@@ -58,9 +58,10 @@ _PIECES_MAX = 64
 _EXPERT_TENSORS_MAX = 1 << 20
 
 _CHUNK_BYTES = 4 << 20
+_BATCH_BYTES = 1 << 20
 _WORKERS_MAX = 16
 _WORKERS_PER_CORE = 2
-"""The threads that hash experts. Each holds one expert in memory, and some wait for the disk while others compute."""
+"""The threads that hash experts. Each holds one batch in memory, and some wait for the disk while others compute."""
 
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,511}\Z", re.ASCII)
 
@@ -172,10 +173,13 @@ class Manifest(_Part, frozen=True, dict=True):
         """Size of all routed experts."""
         return sum(layer.expert_bytes * layer.n_experts for layer in self.layers)
 
+    def common_units(self) -> list[UnitName]:
+        """Return the units that every node needs: the files, and then the trunk."""
+        return [*(UnitName("file", entry.name) for entry in self.files), UnitName("trunk")]
+
     def units(self) -> list[UnitName]:
         """Return the units that the manifest covers: the files, the trunk and the experts."""
-        names = [UnitName("file", entry.name) for entry in self.files]
-        names.append(UnitName("trunk"))
+        names = self.common_units()
         for number, layer in enumerate(self.layers):
             names.extend(UnitName("expert", "", number, index) for index in range(layer.n_experts))
         return names
@@ -460,34 +464,38 @@ def compute_manifest(
             progress(done_bytes)
 
     layout = source.layout
-    hashes: dict[UnitName, UnitHash] = {}
+    trunk = UnitName("trunk")
+    trunk_hash = UnitHash() if checks is None else checks.new_hash(trunk, source.trunk_bytes)
+    hashes: dict[ExpertId, tuple[bytes, list[int]]] = {}
 
-    def hash_of(unit: UnitName) -> UnitHash:
-        hashes[unit] = UnitHash() if checks is None else checks.new_hash(unit, source.unit_bytes(unit))
-        return hashes[unit]
-
-    digests: dict[ExpertId, bytes] = {}
-
-    def digest_expert(expert: ExpertId) -> bytes:
-        state = hash_of(UnitName.of_expert(expert))
-        state.update(source.read_expert_unit(expert, scratch_buffer))
-        return state.digest()
+    def hash_experts(experts: Sequence[ExpertId]) -> int:
+        units = source.read_experts(experts, scratch_buffer)
+        size_bytes = len(units) // len(experts)
+        for at, expert in enumerate(experts):
+            hashes[expert] = hash_expert(units[at * size_bytes : (at + 1) * size_bytes])
+        return len(units)
 
     pool = ThreadPoolExecutor(min(_WORKERS_MAX, _WORKERS_PER_CORE * cores()), thread_name_prefix="meshmoe-digest")
     try:
-        experts = layout.experts()
-        expert_digests = pool.map(digest_expert, experts)
-        trunk_digest = _digest_trunk(source, advance, hash_of(UnitName("trunk")))  # meanwhile, on this thread
-        for expert, digest in zip(experts, expert_digests, strict=True):
-            digests[expert] = digest
-            advance(layout.layers[expert.layer].expert_bytes)
+        sizes = pool.map(hash_experts, _batches(layout))
+        trunk_digest = _digest_trunk(source, advance, trunk_hash)  # meanwhile, on this thread
+        for size_bytes in sizes:
+            advance(size_bytes)
     finally:
         pool.shutdown(cancel_futures=True)
-    manifest = make_manifest(source, trunk_digest, digests)
+    manifest = make_manifest(source, trunk_digest, {expert: digest for expert, (digest, _) in hashes.items()})
     if checks is not None:
-        for unit, state in hashes.items():
-            checks.trust(unit, state)
+        checks.trust(trunk, trunk_hash.checksums)
+        for expert, (_, checksums) in hashes.items():
+            checks.trust(UnitName.of_expert(expert), checksums)
     return manifest
+
+
+def _batches(layout: Layout) -> Iterator[Sequence[ExpertId]]:
+    """Divide the experts into those that are read together. A large one is read alone."""
+    for layer in layout.layers:
+        experts = (ExpertId(layer.ordinal, index) for index in range(layer.n_experts))
+        yield from batched(experts, max(1, _BATCH_BYTES // layer.expert_bytes))
 
 
 def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Mapping[ExpertId, bytes]) -> Manifest:

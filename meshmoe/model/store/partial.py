@@ -34,6 +34,7 @@ from meshmoe.core.system import system
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
+from meshmoe.model.experts import matrices_in_unit
 from meshmoe.model.files.local import is_store
 from meshmoe.model.files.ownership import edited_in_store
 from meshmoe.model.formats.tensors import (
@@ -47,14 +48,14 @@ from meshmoe.model.formats.tensors import (
 )
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store import encoder_unit
-from meshmoe.model.store.checks import UnitChecks
+from meshmoe.model.store.checks import UnitChecks, hash_expert
 from meshmoe.model.store.durability import Unsynced
 from meshmoe.model.store.encoder_unit import ENCODER
 from meshmoe.model.store.incoming import IncomingUnit, require_space, write_unsynced
 from meshmoe.model.store.manifest import Manifest, cached_digest, check_layout, keep_manifest, read_manifest
 from meshmoe.model.store.packed_experts import GROWTH_MAX, SUFFIX, has_space_to_pack, packed_path, write_packed
 from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import EXPERTS_DIRECTORY, UnitName
+from meshmoe.model.store.unit_names import EXPERTS_DIRECTORY, UnitName, stored_units
 from meshmoe.native.matrix import Matrix
 from meshmoe.native.packed_format import (
     DamagedFileError,
@@ -127,6 +128,7 @@ class PartialStore(WeightSource):
         self.damaged_files = 0
         self._unrestorable: set[tuple[int, str]] = set()
         """The layers, each with a variant of packing, whose experts must stay as published."""
+        self._known_originals: dict[tuple[int, str], Original | None] = {}
         self._begin_lock = threading.Lock()
         self._plan_lock = threading.Lock()
         self._skeleton: tuple[Architecture, Layout] | None = None
@@ -222,7 +224,7 @@ class PartialStore(WeightSource):
                 with self._lock:
                     self._incoming.pop(unit, None)
             raise
-        self._checks.trust(unit, incoming.state)
+        self._checks.trust(unit, incoming.state.checksums)
         self._unsynced.forget(unit)
         with self._lock:
             self._incoming.pop(unit, None)
@@ -260,11 +262,10 @@ class PartialStore(WeightSource):
             CheckpointError: The file cannot be written.
         """
         unit = UnitName.of_expert(expert)
-        state = self._checks.new_hash(unit, len(content))
-        state.update(content)
-        if (len(content), state.digest()) != self.manifest.unit_entry(unit):
+        digest, checksums = hash_expert(memoryview(content))
+        if (len(content), digest) != self.manifest.unit_entry(unit):
             raise WireError(f"{unit}: what was received does not have the right digest, and was thrown away")
-        self._checks.trust(unit, state)
+        self._checks.trust(unit, checksums)
         self._in_memory[unit] = memoryview(content)
         try:
             yield
@@ -364,7 +365,7 @@ class PartialStore(WeightSource):
 
     def missing(self) -> list[UnitName]:
         """Return the missing units that a node needs in order to start: the small files first, then the trunk."""
-        return [unit for unit in self.manifest.units() if unit.kind != "expert" and not self.has_unit(unit)]
+        return [unit for unit in self.manifest.common_units() if not self.has_unit(unit)]
 
     def stored_experts(self) -> ExpertSet:
         """Return the experts that are complete on disk."""
@@ -465,13 +466,18 @@ class PartialStore(WeightSource):
 
     def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
         """Read an expert and verify it. See `WeightSource.read_expert_into` and `read_verified`."""
+        content = self.read_expert_unit(expert)
+        for piece in pieces:
+            piece[:] = content[: len(piece)]
+            content = content[len(piece) :]
+
+    def read_expert_unit(self, expert: ExpertId, allocate: object = None) -> memoryview:
+        """See `WeightSource.read_expert_unit`. An expert that is being received is not copied."""
         unit = UnitName.of_expert(expert)
         self._require(unit)
         content = self.read_verified(unit, 0, self.unit_bytes(unit))
         self._note_verified(unit)
-        for piece in pieces:
-            piece[:] = content[: len(piece)]
-            content = content[len(piece) :]
+        return content
 
     def verify(self, unit: UnitName) -> None:
         """Read a whole unit again, even one that is set aside, and check it. Raises as `read_verified`."""
@@ -544,8 +550,13 @@ class PartialStore(WeightSource):
         if kind in self._unrestorable or not has_space_to_pack(self.directory, unit_bytes, size_bytes, SPARE_BYTES):
             return None
         matrices = pack()
-        bounds = [*(piece.offset_bytes for piece in self.layout.layer_of(unit.expert_id).pieces), unit_bytes]
-        original = Original.of(variant, self.read_verified(unit, 0, unit_bytes), bounds, matrices)
+        layer = self.layout.layer_of(unit.expert_id)
+        if kind not in self._known_originals:
+            self._known_originals[kind] = Original.known(variant, matrices_in_unit(self.architecture, layer))
+        original = self._known_originals[kind]
+        if original is None:
+            bounds = [*(piece.offset_bytes for piece in layer.pieces), unit_bytes]
+            original = Original.of(variant, self.read_verified(unit, 0, unit_bytes), bounds, matrices)
         if size_bytes + len(original.rest) > GROWTH_MAX * size_bytes:
             self._unrestorable.add(kind)
             return None
@@ -659,7 +670,8 @@ class PartialStore(WeightSource):
 
     def _scan(self) -> None:
         """Scan an existing store. Small files are checked by digest, and large units once they are read."""
-        for unit in self.manifest.units():
+        experts = [unit for unit in stored_units(self.directory) if self.manifest.unit_entry(unit) is not None]
+        for unit in [*self.manifest.common_units(), *experts]:
             for path in self._paths(unit):
                 try:
                     status = path.stat()

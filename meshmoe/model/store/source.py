@@ -110,6 +110,16 @@ class WeightSource(ABC):
         self.read_expert_into(expert, [unit[p.offset_bytes : p.offset_bytes + p.spec.size_bytes] for p in layer.pieces])
         return unit
 
+    def read_experts(self, experts: Sequence[ExpertId], allocate: Callable[[int], torch.Tensor]) -> memoryview:
+        """Read the units of some experts of one layer, one after the other. The memory may come from ``allocate``.
+
+        Raises:
+            CheckpointError: One is not here, cannot be read, or differs from the manifest.
+        """
+        if len(experts) == 1:
+            return self.read_expert_unit(experts[0], allocate)
+        return memoryview(b"".join([self.read_expert_unit(expert) for expert in experts]))
+
     def evict_expert(self, expert: ExpertId) -> None:  # noqa: B027
         """Free the page cache that an expert's published bytes take, if they stay on disk but are not needed soon."""
 
@@ -230,13 +240,18 @@ class WeightSource(ABC):
         trunk = {
             weight.parameter: self.architecture.parameters[weight.parameter] for weight in self.layout.trunk_weights
         }
-        size_bytes = self.trunk_bytes + sum(layer.expert_bytes * layer.n_experts for layer in self.layers)
+        size_bytes = self.trunk_bytes + self.expert_bytes_total
         return 8 * size_bytes / (experts + sum(map(math.prod, trunk.values())))
 
     @property
     def trunk_bytes(self) -> int:
         """Size of the trunk as stored."""
         return self.layout.trunk_bytes
+
+    @cached_property
+    def expert_bytes_total(self) -> int:
+        """Size of all routed experts as stored."""
+        return sum(layer.expert_bytes * layer.n_experts for layer in self.layers)
 
     @property
     def table_bytes(self) -> int:

@@ -6,6 +6,7 @@ All content is identified by a 20-byte BLAKE2b digest: units, files, and the mod
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,12 +61,22 @@ STORE_FILES = (TRUNK_NAME, MTP_NAME, *MODEL_FILES)
 LAYERS_MAX = 1024
 EXPERTS_MAX = 4096
 
-_EXPERT_FILE = re.compile(r"\d+-\d+\.(bin|packed)(\.part)?\Z")
+_EXPERT_FILE = re.compile(r"(\d+)-(\d+)\.(bin|packed)(\.part)?\Z")
 
 
 def expert_files(store: Path) -> list[Path]:
     """List the files of experts in a store's directory, including partial ones, sorted by name."""
     return sorted(path for path in store.glob(f"{EXPERTS_DIRECTORY}/*") if _EXPERT_FILE.match(path.name))
+
+
+def stored_units(store: Path) -> list[UnitName]:
+    """List the experts that have any file in a store's directory, complete or not. Raises `OSError`."""
+    try:
+        names = os.listdir(store / EXPERTS_DIRECTORY)  # noqa: PTH208 - thousands of paths take ten times as long
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    numbers = {(int(found[1]), int(found[2])) for found in map(_EXPERT_FILE.match, names) if found}
+    return [UnitName("expert", "", *one) for one in sorted(numbers) if one[0] < LAYERS_MAX and one[1] < EXPERTS_MAX]
 
 
 def new_digest() -> Blake2b:

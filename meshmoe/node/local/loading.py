@@ -39,7 +39,7 @@ from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
@@ -237,7 +237,8 @@ async def _open_engine(
     needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
     other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
     other_bytes += await trio.to_thread.run_sync(drafter_bytes_for, settings, checkpoint)
-    has_files = may_write_files(settings.packed_copy, is_from_peers=False) and needs.expert_bytes_max >= SIZE_BYTES_MIN
+    is_large = are_experts_large(needs.expert_bytes_max, needs.expert_bytes)
+    has_files = is_large and may_write_files(settings.packed_copy, is_from_peers=False)
     can_page = has_files and node_settings.local_memory_bytes is None
     async with make_room(settings, needs, reserve) as wanted_bytes:
         least_bytes = min(wanted_bytes, resident_bytes(needs, settings.context_tokens, can_page=can_page))

@@ -44,7 +44,7 @@ from meshmoe.model.files.names import stem_of
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
@@ -165,7 +165,7 @@ def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, st
 
 def can_page(model: ModelRef) -> bool:
     """Return whether a model's experts can be paged, so that it may have been shared although it does not fit."""
-    return model.expert_bytes_max >= SIZE_BYTES_MIN
+    return are_experts_large(model.expert_bytes_max, model.expert_bytes_total)
 
 
 def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:

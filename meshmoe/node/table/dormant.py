@@ -23,7 +23,7 @@ from meshmoe.model.files.local import small_files_stamp, weight_files
 from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.hub import hub_access_for
@@ -79,7 +79,7 @@ class DiskCheck:
     def __init__(self, source: ModelSource, cache_dir: Path) -> None:
         self.opened_stamp: object = None
         self._store = source.store
-        self._needed = [unit.path for unit in source.manifest.units() if unit.kind != "expert"]
+        self._needed = [unit.path for unit in source.manifest.common_units()]
         self._path = source.path if source.store is None else None
         self._cache_dir = cache_dir
         self._checked_stamp: object = None
@@ -169,4 +169,4 @@ def _expected_share(settings: NodeSettings, source: ModelSource, needs: ModelNee
         capacity_bytes = holdable_bytes(idle_offer(settings), needs)
     except CapacityError:
         capacity_bytes = 0
-    return Share((), capacity_bytes, has_files and needs.expert_bytes_max >= SIZE_BYTES_MIN, 0)
+    return Share((), capacity_bytes, has_files and are_experts_large(needs.expert_bytes_max, needs.expert_bytes), 0)

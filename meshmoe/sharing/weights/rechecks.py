@@ -116,18 +116,20 @@ class FileChecks:
         """Verify the files that some experts are computed from, if there are any, and those they were received in."""
         files = {expert: self._file_of(expert) for expert in experts}
 
-        def find_damaged() -> dict[ExpertId, MappedFile]:
-            return {expert: file for expert, file in files.items() if file is not None and not file.is_intact()}
+        def find_broken() -> set[MappedFile]:
+            return {file for file in set(files.values()) if file is not None and not file.is_intact()}
 
         def verify_received() -> None:
             for expert in files:
                 self._files.verify(UnitName.of_expert(expert))
 
-        found = await trio.to_thread.run_sync(find_damaged)
-        damaged = {expert: file for expert, file in found.items() if file is self._file_of(expert)}
+        broken = await trio.to_thread.run_sync(find_broken)
+        suspects = self._pool.weights() if broken else {}  # Small experts share files.
+        damaged = {expert: file for expert in suspects if (file := self._file_of(expert)) and file in broken}
         async with self._guard.repairing() if damaged else nullcontext():
-            for expert, file in damaged.items():
+            for file in set(damaged.values()):
                 logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", file.path)
+            for expert in damaged:
                 self._on_damage(expert)
             await trio.to_thread.run_sync(verify_received)
             for expert, file in damaged.items():
@@ -182,10 +184,7 @@ class FileChecks:
         has_trunk = files.is_from_peers or bool(source.table_bytes)
         trunk_bytes = sum(file.size_bytes for file in self._mapped_trunk) + has_trunk * source.trunk_bytes
         while True:
-            await trio.sleep(_REST_S_MIN)
-            read_bytes = self._pool.used_bytes + trunk_bytes
-            rest_s = max(_REST_FACTOR * read_bytes / _READ_BYTES_PER_S, _REST_S_PER_FILE * len(self._pool.resident))
-            await trio.sleep(max(0.0, rest_s - _REST_S_MIN))
+            await self._rest(trunk_bytes)
             for layer in source.layers:
                 experts = (ExpertId(layer.ordinal, index) for index in range(layer.n_experts))
                 with_files = [one for one in experts if (files.is_from_peers and files.has(one)) or self._file_of(one)]
@@ -197,6 +196,15 @@ class FileChecks:
                 await self._check_mapped_trunk(file)
             if has_trunk:
                 await self._check_trunk()
+
+    async def _rest(self, trunk_bytes: int) -> None:
+        """Wait before all files are read. The experts that arrive meanwhile make the wait longer."""
+        began_s = trio.current_time()
+        rest_s = _REST_S_MIN
+        while trio.current_time() < began_s + rest_s:
+            await trio.sleep_until(began_s + rest_s)
+            read_bytes = self._pool.used_bytes + trunk_bytes
+            rest_s = max(_REST_FACTOR * read_bytes / _READ_BYTES_PER_S, _REST_S_PER_FILE * len(self._pool.resident))
 
     async def _pause_for(self, size_bytes: int) -> None:
         """Wait until this many bytes may be read."""

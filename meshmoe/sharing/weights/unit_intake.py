@@ -14,6 +14,7 @@ from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.mesh.custody.events import HUB, CustodyEvent, Damaged, Intake, IntakeEnded, OnDisk, Synced
+from meshmoe.mesh.pace import SMALL_BYTES
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
@@ -64,6 +65,8 @@ class ExpertIntake:
         self._nursery: trio.Nursery | None = None
         self._threads = trio.CapacityLimiter(math.inf)
         """Custody limits the intakes. They must not use up the threads that the rest of the node shares."""
+        self._small_loads = trio.CapacityLimiter(1)
+        """Loading small experts is mostly Python's work, so further threads would only fight for the GIL."""
         self._busy = NO_EXPERTS
         """The experts whose files are being received, loaded or deleted."""
         self._freed = trio.lowlevel.ParkingLot()
@@ -186,12 +189,13 @@ class ExpertIntake:
         """Fetch and load a batch. Returns as `_load`, and raises `MeshmoeError` if nothing could be fetched."""
         experts = intake.experts
         size_bytes = self._files.source.expert_bytes(experts.lowest())
+        limiter = self._small_loads if size_bytes < SMALL_BYTES else self._threads
         if intake.source is None:
             async with self._unit_client.pacer.piece(None, experts, size_bytes * len(experts)):
-                return await trio.to_thread.run_sync(self._load, experts, {}, limiter=self._threads)
+                return await trio.to_thread.run_sync(self._load, experts, {}, limiter=limiter)
         await trio.to_thread.run_sync(self._store.require_space, experts, self._busy - self.stored)
         received = await self._fetch(experts, intake.source, size_bytes)
-        return await trio.to_thread.run_sync(self._load, experts, received, limiter=self._threads)
+        return await trio.to_thread.run_sync(self._load, experts, received, limiter=limiter)
 
     async def _fetch(self, experts: ExpertSet, source: NodeId, size_bytes: int) -> _Received:
         if source != HUB:

@@ -17,7 +17,9 @@ from meshmoe.core.errors import CheckpointError, PeerError, WireError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.model.formats.tensors import aligned_buffer
 from meshmoe.model.store.side_unit import SideUnit
+from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import unit_name
@@ -82,6 +84,8 @@ class UnitServer:
         self._shared_digest: str | None = None
         self._offered: dict[str, UnitSource] = {}
         self._turns = trio.CapacityLimiter(_SERVED_MAX)
+        self._small_reads = trio.CapacityLimiter(1)
+        """Reading small experts is mostly Python's work, so further threads would only fight for the GIL."""
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
         self.sent_bytes = 0
@@ -138,7 +142,8 @@ class UnitServer:
             total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
             async with self._turns:
                 read = partial(_read, source, units) if mtp is None else mtp.read
-                piece = await trio.to_thread.run_sync(read, request.offset, request.length)
+                limiter = self._small_reads if len(units) > 1 else None
+                piece = await trio.to_thread.run_sync(read, request.offset, request.length, limiter=limiter)
                 readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(experts))
                 chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, readers)
                 with trio.fail_after(_SEND_TIMEOUT_S):
@@ -164,9 +169,14 @@ def _can_supply(source: UnitSource, units: Sequence[UnitName], request: UnitRequ
     """Return whether a source has some units, and whether they fit into the requested length if there are several."""
     if not all(map(source.has_unit, units)):
         return False
-    return len(units) == 1 or len(units) * source.unit_bytes(units[0]) <= request.length
+    if len(units) == 1:
+        return True
+    are_whole_experts = units[0].kind == "expert" and not request.offset
+    return are_whole_experts and len(units) * source.unit_bytes(units[0]) <= request.length
 
 
 def _read(source: UnitSource, units: Sequence[UnitName], offset_bytes: int, length_bytes: int) -> Frame:
+    if len(units) > 1 and isinstance(source, WeightSource):
+        return source.read_experts([unit.expert_id for unit in units], aligned_buffer)
     pieces = [source.read_verified(unit, offset_bytes, length_bytes) for unit in units]
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)

@@ -61,7 +61,7 @@ def test_a_running_gpu_counts(mesh, invoke, gpu_rate):
 
 @pytest.mark.parametrize("can_page, words", [(True, "is read from disk"), (False, "cannot hold the model together")])
 def test_paging_is_predicted_only_for_a_node_that_can_page(mesh, invoke, monkeypatch, can_page, words):
-    monkeypatch.setattr("meshmoe.planning.forecast.SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
     mesh.peers = [replace(mesh.peers[0], experts_held=1, can_page=can_page)]
     assert words in " ".join(invoke("plan").output.split())
 

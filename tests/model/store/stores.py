@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from meshmoe.core.checksums import checked, with_checksum
-from meshmoe.engine import loaded_model
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
@@ -86,8 +85,7 @@ def as_format_2(path: Path) -> None:
 
 def map_small_experts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the experts of test models stored in files, as those of real models are."""
-    for module in (packed_files, loaded_model, engine_plan):
-        monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr(packed_files, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr(engine_plan, "DISK_FREE_BYTES", 0)
     monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 0)
 

@@ -47,8 +47,7 @@ def test_a_name_means_the_same_files_in_a_request_as_in_a_command(tiny, tmp_path
 @pytest.mark.slow
 @in_trio
 async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny, tmp_path, monkeypatch):
-    for module in ("meshmoe.engine.loaded_model", "meshmoe.native.packed_files"):
-        monkeypatch.setattr(f"{module}.SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
     paths = {"Org/Small": install(tiny(seed=1), tmp_path / "models", "Org/Small")}
     paths["Org/Cached"] = cached(tiny(seed=2), tmp_path / "hub", "Org/Cached")

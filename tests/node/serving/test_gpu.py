@@ -143,7 +143,6 @@ def test_a_node_goes_on_whose_gpu_fails_while_it_is_idle(tmp_path, monkeypatch):
 def test_an_idle_node_unpins_its_experts_when_other_programs_need_the_ram(tmp_path, monkeypatch):
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     device = EmulatedGpu()
-    monkeypatch.setattr("meshmoe.engine.loaded_model.SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.LOOK_S", 0.0)
     monkeypatch.setattr("meshmoe.sharing.drivers.memory._PINNED_CHECK_S", 0.01)

@@ -41,7 +41,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def hub(model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr(gc, "unfreeze", lambda: None)  # These nodes freeze nothing.
-    monkeypatch.setattr("meshmoe.node.worker._RESUMED_BYTES_MIN", 0)  # Like a real model, it begins with the shares.
+    # Like a real model, it begins with the shares.
+    monkeypatch.setattr("meshmoe.node.worker.are_experts_large", lambda *_: True)
     monkeypatch.setattr(downloading, "BATCH_BYTES", 1 << 20)
     with open_hub(model.parent) as made:
         in_this_process(made, monkeypatch)

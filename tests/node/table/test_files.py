@@ -44,9 +44,7 @@ def _no_collections(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _small_weights_are_mapped(monkeypatch):
-    for name, module in list(sys.modules.items()):
-        if name.startswith("meshmoe.") and "SIZE_BYTES_MIN" in vars(module):
-            monkeypatch.setattr(module, "SIZE_BYTES_MIN", 1)
+    monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 1)
 
 
 def held(*directories):

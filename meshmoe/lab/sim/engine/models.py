@@ -14,7 +14,6 @@ import torch
 from safetensors.torch import load, save_file
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
@@ -112,7 +111,7 @@ def _directory() -> TemporaryDirectory[str]:
 @cache
 def load_kind(name: str) -> Model:
     """Make and load one of `KINDS`."""
-    with quiet_transformers(), mock.patch.object(loaded_model, "SIZE_BYTES_MIN", 0):
+    with quiet_transformers(), mock.patch("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0):
         return _load(KINDS[name], Path(_directory().name) / name.replace(" ", "-"))
 
 

@@ -44,7 +44,6 @@ def mapped_model(path, directory, **how):
     """Load a model whose experts are mapped from files, as a node with a GPU has them."""
     checkpoint = Checkpoint.open(path)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("meshmoe.engine.loaded_model.SIZE_BYTES_MIN", 0)
         patch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
         model = load_model(checkpoint, files=partial(PackedFiles, directory, "test", "0" * 64), **how)
         pool = resident_pool(model, checkpoint)

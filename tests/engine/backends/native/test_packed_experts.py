@@ -21,12 +21,11 @@ def test_an_expert_is_packed_once(weights, tmp_path, monkeypatch):
     files, x = partial(PackedFiles, tmp_path, "edge", "0" * 40), torch.randn(3, 256)
     assert load_model(checkpoint, torch.float32, weights=weights, files=files).files is None, "too small for files"
     assert not list(tmp_path.iterdir())
-    monkeypatch.setattr(model_module, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
     in_memory = load_model(checkpoint, torch.float32, weights=weights).load_expert(checkpoint, expert)
     model = load_model(checkpoint, torch.float32, weights=weights, files=files)
     first = model.load_expert(checkpoint, expert)
-    monkeypatch.setattr(model_module, "load_expert_matrices", pytest.fail)
+    monkeypatch.setattr(model_module, "pack_experts", pytest.fail)
     again = model.load_expert(checkpoint, expert)
     module = model.layers[3].module
     expected = in_memory.compute(module, x)
