@@ -65,7 +65,14 @@ class ExpertSet(Set[ExpertId]):
 
     def layers(self) -> dict[int, int]:
         """Undo `of_layers`, in ascending order and without the layers that have no expert."""
-        return {layer: int.from_bytes(bitmap, "little") for layer, bitmap in enumerate(self.bitmaps()) if bitmap}
+        row_bytes = self._width // 8
+        rows = self._bits.to_bytes(self._layer_count() * row_bytes, "little")
+        first = (len(rows) - len(rows.lstrip(b"\0"))) // row_bytes
+        return {
+            layer: bits
+            for layer in range(first, len(rows) // row_bytes)
+            if (bits := int.from_bytes(rows[layer * row_bytes : (layer + 1) * row_bytes], "little"))
+        }
 
     # -- subsets ------------------------------------------------------------
 
@@ -117,15 +124,23 @@ class ExpertSet(Set[ExpertId]):
     def __bool__(self) -> bool:
         return self._bits != 0
 
+    # Custody runs these for every peer in each review, so the most frequent cases have paths of their own.
+
     def __and__(self, other: Set[Any]) -> ExpertSet:
+        if type(other) is ExpertSet and (self._width == other._width or not other._bits):
+            return ExpertSet(self._bits & other._bits, self._width)
         ours, theirs, width = self._aligned(other)
         return ExpertSet(ours & theirs, width)
 
     def __or__(self, other: Set[Any]) -> ExpertSet:
+        if type(other) is ExpertSet and not other._bits:
+            return self
         ours, theirs, width = self._aligned(other)
         return ExpertSet(ours | theirs, width)
 
     def __sub__(self, other: Set[Any]) -> ExpertSet:
+        if type(other) is ExpertSet and not (self._bits and other._bits):
+            return self
         ours, theirs, width = self._aligned(other)
         return ExpertSet(ours ^ (ours & theirs), width)  # Python is slow with the negative number that `~` gives.
 
@@ -162,6 +177,8 @@ class ExpertSet(Set[ExpertId]):
             other = ExpertSet.of(other)
         if self._width == other._width:
             return self._bits, other._bits, self._width
+        if not self._bits:
+            return 0, other._bits, other._width
         width = max(self._width, other._width)
         return self._bits_at(width), other._bits_at(width), width
 
@@ -179,9 +196,13 @@ NO_EXPERTS = ExpertSet()
 
 def union(sets: Iterable[ExpertSet]) -> ExpertSet:
     """Return the experts that are in any of some sets."""
-    found = NO_EXPERTS
+    by_width: dict[int, int] = {}
     for experts in sets:
-        found |= experts
+        if experts._bits:
+            by_width[experts._width] = by_width.get(experts._width, 0) | experts._bits
+    found = NO_EXPERTS
+    for width, bits in by_width.items():
+        found |= ExpertSet(bits, width)
     return found
 
 

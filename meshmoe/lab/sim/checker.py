@@ -93,7 +93,7 @@ class Checker(Watcher):
             raise InvariantError(f"membership: {node.name} accuses {effect.member.node}, and nothing is wrong")
 
     def message(self, message: Message) -> None:
-        """Check an arriving message for S5: an entry has one writer, so each version of it has one value."""
+        """Check a message for S5: an entry has one writer, so each version of it has one value."""
         if isinstance(message, GossipPush | GossipDelta):
             for delta in message.deltas:
                 for entry in delta.entries:

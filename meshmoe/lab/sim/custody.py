@@ -108,6 +108,7 @@ class CustodyPart:
         resident: The experts that can be computed.
         lost: The experts that are reported as lost.
         is_held: Whether events wait, as they do for a node's first plan.
+        batch_s: How long an event waits for further ones, as it does on a busy node.
     """
 
     def __init__(
@@ -119,6 +120,7 @@ class CustodyPart:
         self.resident = NO_EXPERTS
         self.lost = NO_EXPERTS
         self.is_held = False
+        self.batch_s = 0.0
         self.on_handled: Callable[[], None] = lambda: None
         self._process = process
         self._node = node
@@ -136,7 +138,7 @@ class CustodyPart:
         self._inbox.append(event)
         if not (self._is_scheduled or self._writing or self.is_held):
             self._is_scheduled = True
-            self._process.after(0.0, self._work)
+            self._process.after(self.batch_s, self._work)
 
     def custody(self) -> ExpertSet:
         """Return the experts that this node has promised and really has."""

@@ -38,7 +38,7 @@ _SHARE = 1 / 7
 _LINK: Link = 1e-3, 1e8
 
 _VIEW_S = 0.5
-"""The shortest interval at which a node passes its gossip state to custody and to the planner."""
+"""The shortest interval at which a node passes its gossip state to the planner, and any events to custody."""
 
 _REST_S = 4.0
 _SETTLE_S_MAX = 300.0
@@ -52,6 +52,7 @@ class Cost(NamedTuple):
         settled_s: The virtual time until the mesh had settled.
         searches: The searches of all nodes together.
         plan_messages: The messages of their planners.
+        moved_experts: The experts that their plans have added to the nodes that had a plan before.
         gossip_bytes: The gossip that a node has sent until then, on average.
         rest_bytes_per_s: The rate at which it sends gossip afterwards.
     """
@@ -60,14 +61,15 @@ class Cost(NamedTuple):
     settled_s: float
     searches: int
     plan_messages: int
+    moved_experts: int
     gossip_bytes: int
     rest_bytes_per_s: float = 0.0
 
     def __str__(self) -> str:
         return (
             f"{self.change}: settled after {self.settled_s:.0f} s; {self.searches} searches, "
-            f"{self.plan_messages} planning messages, {self.gossip_bytes / 1000:.1f} kB of gossip per node, "
-            f"and then {self.rest_bytes_per_s / 1000:.2f} kB/s"
+            f"{self.plan_messages} planning messages, {self.moved_experts} experts moved, "
+            f"{self.gossip_bytes / 1000:.1f} kB of gossip per node, and then {self.rest_bytes_per_s / 1000:.2f} kB/s"
         )
 
 
@@ -83,6 +85,7 @@ class _Node(SimNode):
         if self.world.has_custody:
             super()._begin()
             assert self.custody is not None
+            self.custody.batch_s = _VIEW_S
             self.custody.is_held = True  # as on a real node, until it has its first plan
 
     def follow(self, event: Planned | Want) -> None:
@@ -123,7 +126,7 @@ class _World(World):
     def carry(self, sender: SimNode, peer: NodeId, endpoints: Endpoints, message: Message) -> None:
         super().carry(sender, peer, endpoints, message)
         if isinstance(message, GOSSIP_MESSAGES):
-            self.sent["gossip bytes"] += len(self._last_packed[1])
+            self.sent["gossip bytes"] += self._last_packed.size_bytes
         elif isinstance(message, PLAN_MESSAGES):
             self.sent["plan messages"] += 1
 
@@ -131,6 +134,7 @@ class _World(World):
         """Make a change, and wait until the mesh has settled."""
         began_s = self.clock.now
         searches = self._searches()
+        plans = {planner: planner.held for planner in self._planners() if planner.version}
         self.sent.clear()
         change()
         cost = None
@@ -144,12 +148,17 @@ class _World(World):
                     raise InvariantError(f"{name}: {problem}")
             elif cost is None:
                 gossip_bytes = self.sent["gossip bytes"] // len(self.living())
-                cost = Cost(name, passed_s, self._searches() - searches, self.sent["plan messages"], gossip_bytes)
+                moved = sum(int((planner.held & ~held).sum()) for planner, held in plans.items())
+                counts = self._searches() - searches, self.sent["plan messages"], moved, gossip_bytes
+                cost = Cost(name, passed_s, *counts)
         rest_bytes = self.sent["gossip bytes"] / len(self.living()) - cost.gossip_bytes
         return cost._replace(rest_bytes_per_s=rest_bytes / (self.clock.now - began_s - cost.settled_s))
 
     def _searches(self) -> int:
-        return sum(node.placement.planner.searches.count for node in self.nodes.values() if node.placement)
+        return sum(planner.searches.count for planner in self._planners())
+
+    def _planners(self) -> list[Planner]:
+        return [node.placement.planner for node in self.nodes.values() if node.placement]
 
     def _problem(self) -> str | None:
         living = self.living()

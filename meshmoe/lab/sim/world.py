@@ -58,6 +58,14 @@ class Machine(NamedTuple):
     wall_ahead_s: float
 
 
+class _Packed(NamedTuple):
+    """A message as it was sent, its size on the wire, and as it arrives."""
+
+    sent: Message | None
+    size_bytes: int
+    decoded: Message
+
+
 class World:
     """The nodes by name, their network, and the operations on them. All randomness comes from ``rng``."""
 
@@ -104,7 +112,7 @@ class World:
         self._serials = count(1)
         self._ports = count(1024)
         self._listeners: dict[Endpoints, SimNode] = {}
-        self._last_packed: tuple[Message | None, bytes] = (None, b"")
+        self._last_packed = _Packed(None, 0, Message())
 
     def living(self) -> list[SimNode]:
         """Nodes whose process exists, running or paused."""
@@ -173,18 +181,17 @@ class World:
 
     def carry(self, sender: SimNode, peer: NodeId, endpoints: Endpoints, message: Message) -> None:
         """Deliver a message to the node that is listening at ``endpoints`` when it arrives."""
-        if message is not self._last_packed[0]:  # the same message to several peers is packed once
-            self._last_packed = (message, msgspec.msgpack.encode(message))
-        packed = self._last_packed[1]
-        kind = type(message)
+        if message is not self._last_packed.sent:  # the same message to several peers is packed and checked once
+            data = msgspec.msgpack.encode(message)
+            self._last_packed = _Packed(message, len(data), msgspec.msgpack.decode(data, type=type(message)))
+            self.watcher.message(self._last_packed.decoded)
+        decoded = self._last_packed.decoded
         name = sender.name
         generation = sender.generation
 
         def deliver() -> None:
             node = self._listeners[endpoints]
             if node.alive and node.name == peer:
-                decoded = msgspec.msgpack.decode(packed, type=kind)
-                self.watcher.message(decoded)
                 node.process.run(lambda: node.receive(name, generation, decoded))
 
         self._cross(sender, peer, deliver)
@@ -244,7 +251,7 @@ class Watcher:
         """Called when a node reports a membership change."""
 
     def message(self, message: Message) -> None:
-        """A message arrives."""
+        """A message is on its way."""
 
     def custody_changed(self, node: SimNode) -> None:
         """A node has made or released claims."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
+
+import numpy as np
 
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import NodeId
@@ -133,27 +135,39 @@ def _assign(
 def _planned_guardians(planned: Mapping[NodeId, ExpertSet], slots: int) -> SlotPlan:
     """Make each expert's first planned holders in the order of succession its guardians."""
     plan = SlotPlan()
-    places = [(succession(layer, node), layer, node) for node in planned for layer in planned[node].layers()]
-    for _, layer, node in sorted(places):
+    rows = [(layer, node, bits) for node in planned for layer, bits in planned[node].layers().items()]
+    full: dict[int, int] = {}
+    for _, layer, node, bits in sorted((succession(layer, node), layer, node, bits) for layer, node, bits in rows):
+        if not bits & ~full.get(layer, 0):  # In a large mesh, most holders of a layer come too late.
+            continue
         experts = planned[node].in_layer(layer)
         for rank in range(slots):
             if some := experts - plan.covered[rank]:
                 plan.name(node, some, rank)
                 experts -= some
+        full |= plan.covered[slots - 1].in_layer(layer).layers()
     return plan
 
 
-type _Preferences = Sequence[tuple[int, ExpertSet, Sequence[NodeId]]]
-"""Each block's size of an expert, its experts, and the nodes in the order in which it prefers them."""
+type _Preferences = Callable[[SlotPlan, int], Iterator[tuple[int, ExpertSet, Sequence[NodeId]]]]
+"""Yields the experts that lack a guardian of some rank, by block: their size, the experts, and the preferred nodes."""
 
 
 def _preferences(sizes: ExpertSizes, free_bytes: Mapping[NodeId, int]) -> _Preferences:
     nodes = sorted(free_bytes)
-    blocks = _blocks(sizes)
     weights = [max(1, free_bytes[node]) for node in nodes]
-    scores = rendezvous_scores([experts.lowest() for _, experts in blocks], nodes, weights)
-    orders = (-scores).argsort(axis=1, kind="stable").tolist()
-    return [(*block, [nodes[place] for place in order]) for block, order in zip(blocks, orders, strict=True)]
+
+    def lacking(plan: SlotPlan, rank: int) -> Iterator[tuple[int, ExpertSet, Sequence[NodeId]]]:
+        experts = (plan.covered[rank - 1] if rank else sizes.experts) - plan.covered[rank]
+        if not experts:  # Plans usually leave nothing to hash.
+            return
+        blocks = [(size_bytes, block) for size_bytes, block in _blocks(sizes) if block & experts]
+        scores = rendezvous_scores([block.lowest() for _, block in blocks], nodes, weights)
+        orders = np.array(nodes, object)[(-scores).argsort(axis=1, kind="stable")].tolist()
+        for (size_bytes, block), order in zip(blocks, orders, strict=True):
+            yield size_bytes, block & experts, order
+
+    return lacking
 
 
 @lru_cache(maxsize=4)
@@ -166,8 +180,8 @@ def _blocks(sizes: ExpertSizes) -> list[tuple[int, ExpertSet]]:
 
 def _fill(plan: SlotPlan, rank: int, preferences: _Preferences, free_bytes: dict[NodeId, int]) -> None:
     """Give the experts that have ``rank`` guardians one more where there is memory, and take that from the nodes."""
-    for size_bytes, block, nodes in preferences:
-        lacking = (block & plan.covered[rank - 1] if rank else block) - plan.covered[rank]
+    for size_bytes, block, nodes in preferences(plan, rank):
+        lacking = block
         for node in nodes:
             if not lacking:
                 break

@@ -47,6 +47,8 @@ class Vacancies:
         self._context = context
         self._openings = ExpertMap[_Opening]()
         self._lost = NO_EXPERTS
+        everything = context.sizes.experts
+        self._layers = [(layer, everything.in_layer(layer)) for layer in everything.layers()]
         self._preceded_by: dict[NodeId, ExpertSet] = {}
 
     @property
@@ -146,6 +148,7 @@ class Vacancies:
 
         Nodes where the expert is resident come first. Full nodes come last if it is ``unclaimed`` altogether; with a
         claimant, they have time to free memory. Otherwise the guardians come first, and then the order of succession.
+        While no later candidate's wait can be over, counting stops at two.
         """
         context = self._context
         plan = context.plan
@@ -155,15 +158,26 @@ class Vacancies:
         unclaimed_bytes = memory.capacity_bytes - context.book.claimed_bytes
         hindered = (self._too_full(context.me, unclaimed_bytes, maps=memory.overdraft_bytes > 0) & unclaimed) - held
         places = ExpertNumbers()
-        for node, peer in context.survey.peers.items():
-            if not peer.is_serving:
+        is_early = all(context.now < end_s + repair_s for end_s, repair_s, _ in self._graced(vacant))
+        favored = (held | guarded) - hindered
+        is_favored = vacant <= favored
+        counted = vacant
+        # Guardians come first, so that most of a large mesh is skipped.
+        for node, peer in sorted(context.survey.peers.items(), key=lambda item: item[0] not in plan.guarded):
+            if not counted:
+                break
+            if not peer.is_serving or (is_favored and not (peer.held & counted or plan.of(node) & counted)):
                 continue
             ahead = plan.first.get(node, NO_EXPERTS) | (plan.of(node) | self._precedes(node)) - guarded
             too_full = self._too_full(node, peer.unclaimed_bytes, maps=peer.maps)
             if too_full or hindered:
                 ahead = _decided(ahead, wins=hindered, loses=(too_full & unclaimed) - peer.held)
             ahead = _decided(ahead, wins=peer.held, loses=held)
-            places.add_one((ahead & vacant) - peer.claimed)
+            if ahead := (ahead & counted) - peer.claimed:
+                places.add_one(ahead)
+                if is_early:
+                    counted -= union(places.digits[1:])
+                    is_favored = counted <= favored
         return places
 
     def _too_full(self, node: NodeId, unclaimed_bytes: int, *, maps: bool) -> ExpertSet:
@@ -178,10 +192,8 @@ class Vacancies:
         """Return the experts in whose order of succession a node comes before this one."""
         if node not in self._preceded_by:
             me = self._context.me
-            experts = self._context.sizes.experts
-            layers = experts.layers().items()
-            earlier = {layer: bits for layer, bits in layers if succession(layer, node) < succession(layer, me)}
-            self._preceded_by[node] = experts & ExpertSet.of_layers(earlier)
+            earlier = (experts for layer, experts in self._layers if succession(layer, node) < succession(layer, me))
+            self._preceded_by[node] = union(earlier)
         return self._preceded_by[node]
 
 

@@ -29,6 +29,8 @@ class GossipConfig:
             ``direct_max``, and otherwise to ``ceil(urgent_mult * log2(n))`` random ones, which relay it at once.
         urgent_per_s, urgent_burst: After a burst of pushes for holdings and claims, further ones follow at this rate,
             and carry all changes since the last. Every push wakes every peer, and a loading node changes constantly.
+            Beyond ``direct_max`` peers, the rate falls with the mesh's size, and relays have a limit of the same size
+            for all owners together. What exceeds either goes with the interval's push.
         sync_interval_s: Each node compares digests with one random peer per interval, which repairs every loss. A
             digest takes about ``18 n`` bytes.
         idle_sync_interval_s: The same for a node on which nothing has happened lately.
@@ -45,7 +47,8 @@ class GossipConfig:
         dead_retain_s: How long a dead node's entries are kept, hidden, in case the death is refuted.
         stranger_s: How long entries are kept, hidden, of a node that membership has not reported yet.
         departed_s: How long the generation of a node that left is remembered, to refuse its entries still in transit.
-        agreement_s: The digest of the holder map is computed and published at most once in this time.
+        agreement_s: The digest of the holder map is computed and published at most once in this time. Beyond
+            ``direct_max`` peers, the map must also have stood still for so long.
         nodes_max: The most owners whose entries are stored. Entries of further owners are refused.
         keys_max: The most keys of one owner: four for each of 1,000 layers.
         node_bytes_max: The most bytes of values of one owner.
@@ -77,6 +80,10 @@ class GossipConfig:
     def budget_bytes_per_s(self, n: int) -> float:
         """Return the rate at which a node may send in a mesh of ``n`` nodes."""
         return min(self.budget_max_bytes_per_s, self.budget_base_bytes_per_s + self.budget_node_bytes_per_s * n)
+
+    def urgent_cost(self, n: int) -> float:
+        """Return how many times a node's urgent push counts against ``urgent_per_s``. All ``n`` nodes must relay it."""
+        return max(1.0, (n - 1) / self.direct_max)
 
     def urgent_peers(self, n: int) -> int:
         """Return how many peers get an urgent change at once when there are too many to send it to all."""

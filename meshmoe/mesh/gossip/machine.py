@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 
 import msgspec
@@ -136,10 +136,12 @@ class Gossip:
         self._push_at_s = now + rng.uniform(0, config.interval_s)
         self._sync_at_s = now + rng.uniform(0, config.sync_interval_s)
         self._agree_at_s = now
+        self._checked_holders_version = -1
         self._links_at_s = now
         rate = config.budget_bytes_per_s(1)
         self._budget = TokenBucket(rate, rate * config.burst_s, now)
         self._haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
+        self._relay_haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
         self._urgent_at_s = math.inf
         self.sent_bytes = 0
         """All bytes sent so far, by the machine's own (upper) estimate."""
@@ -147,6 +149,8 @@ class Gossip:
         """Own entries up to these versions have been pushed, and pushed twice."""
         self._passed: dict[NodeId, tuple[int, int]] = {}
         """By owner, the generation and version up to which entries need no relaying."""
+        self._grown: dict[NodeId, None] = {}
+        """The owners that may have later ones."""
         self._loose: deque[NodeDelta] = deque(maxlen=_LOOSE_MAX)
         self._asked_s: dict[NodeId, float] = {}
         """By owner, when its missing entries were last requested."""
@@ -185,7 +189,7 @@ class Gossip:
         if self.view.holders_version != holders_version:  # An idle node's next comparison may be seconds away.
             self._sync_at_s = min(self._sync_at_s, now + 1.25 * self._config.sync_interval_s)
         if now >= self._urgent_at_s:
-            self._haste.overdraw(1, now)
+            self._haste.overdraw(self._config.urgent_cost(len(self._store.peers) + 1), now)
             self._push_at_once()
         if now >= self._push_at_s:
             self._push_at_s = now + self._config.interval_s
@@ -212,6 +216,7 @@ class Gossip:
             case _:  # it has left, or is forgotten
                 self._store.depart(member.node, member.generation, now)
                 self._passed.pop(member.node, None)
+                self._grown.pop(member.node, None)
                 self._asked_s.pop(member.node, None)
         rate = self._config.budget_bytes_per_s(len(self._store.peers) + 1)
         self._budget.set_rate(rate, rate * self._config.burst_s, now)
@@ -273,6 +278,11 @@ class Gossip:
         """Publish the digest of this node's holder map, if it has changed."""
         if self._now < self._agree_at_s:
             return
+        # Every node would publish a digest after each step of a move, and every node would relay all of them.
+        if not self._tells_directly(self._store.peers) and self._checked_holders_version != self.view.holders_version:
+            self._checked_holders_version = self.view.holders_version
+            self._agree_at_s = self._now + self._config.agreement_s
+            return
         digest = self.view.holder_digest()
         if self.view.nodes[self._own.node].agreement != digest:
             self._agree_at_s = self._now + self._config.agreement_s
@@ -325,19 +335,23 @@ class Gossip:
         self._own_once = own.after
 
     def _pass_on_at_once(self, fresh: Iterable[Replica]) -> None:
-        """Relay another node's urgent change."""
+        """Relay another node's urgent change. If there are too many, the interval's push relays them together."""
         peers = self._store.peers
+        if not self._relay_haste.try_take(1, self._now):
+            return
         chosen = self._rng.sample(peers, min(self._config.fanout, len(peers)))
         shareable = (self._store.shareable(replica.node) for replica in fresh)
         self._push_all(self._backlogs(shareable), chosen, relay=True, urgent=True)
 
-    def _tells_directly(self, peers: list[NodeId]) -> bool:
+    def _tells_directly(self, peers: Sequence[NodeId]) -> bool:
         """Return whether changes go directly to all peers, so that no node relays them."""
         return len(peers) <= self._config.direct_max
 
     def _from_others(self) -> list[_Backlog]:
         """Return the entries to relay, starting at a random owner so that a tight budget starves none."""
-        backlogs = self._backlogs(self._store.all_shareable())
+        replicas = filter(None, map(self._store.replicas.get, self._grown))
+        self._grown = {replica.node: None for replica in replicas if replica.upto > self._passed_upto(replica)}
+        backlogs = self._backlogs(map(self._store.shareable, self._grown))
         for delta in self._loose:
             replica = self._store.shareable(NodeId(delta.node))
             if replica is not None and replica.generation == delta.generation:
@@ -357,7 +371,7 @@ class Gossip:
         generation, upto = self._passed.get(replica.node, (-1, 0))
         return upto if generation == replica.generation else 0
 
-    def _push_all(self, backlogs: list[_Backlog], peers: list[NodeId], *, relay: bool, urgent: bool) -> None:
+    def _push_all(self, backlogs: list[_Backlog], peers: Sequence[NodeId], *, relay: bool, urgent: bool) -> None:
         """Send the backlogs in as many messages as needed; unless urgent, only as far as the budget allows."""
         reserve = self._config.sync_reserve * self._budget.rate_per_s
         waiting = deque(backlogs)
@@ -369,11 +383,10 @@ class Gossip:
                     return
             deltas = self._fill(waiting, size_max)
             owners = {delta.node for delta in deltas}
+            self._send([peer for peer in peers if peer not in owners], GossipPush(deltas, relay, urgent))
             for peer in peers:
-                if peer not in owners:
-                    self._send(peer, GossipPush(deltas, relay, urgent))
-                elif len(owners) > 1:  # nobody needs its own entries
-                    self._send(peer, GossipPush([delta for delta in deltas if delta.node != peer], relay, urgent))
+                if peer in owners and len(owners) > 1:  # nobody needs its own entries
+                    self._send([peer], GossipPush([delta for delta in deltas if delta.node != peer], relay, urgent))
 
     def _fill(self, waiting: deque[_Backlog], size_max: int) -> list[NodeDelta]:
         """Take the deltas for one message, and remove exhausted backlogs from ``waiting``."""
@@ -391,14 +404,14 @@ class Gossip:
             waiting.popleft()
         return deltas
 
-    def _send(self, peer: NodeId, message: GossipPush | GossipDigest | GossipDelta) -> None:
-        """Send, and count it against the budget."""
-        size_bytes = message_bytes(message)
+    def _send(self, peers: Sequence[NodeId], message: GossipPush | GossipDigest | GossipDelta) -> None:
+        """Send a message to some peers, and count it against the budget."""
+        size_bytes = len(peers) * message_bytes(message)
         self.sent_bytes += size_bytes
         # Loading thousands of experts sends megabytes at once. That debt would silence everything else for minutes.
         credit_bytes = self._budget.level(self._now) + self._budget.rate_per_s * self._config.burst_s
         self._budget.overdraw(min(size_bytes, max(0.0, credit_bytes)), self._now)
-        self._out.append(Send(peer, message))
+        self._out += [Send(peer, message) for peer in peers]
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
@@ -431,7 +444,7 @@ class Gossip:
             if node == self._own.node:
                 self._outlive(delta.generation, delta.upto)
                 continue
-            outcome = self._store.absorb(delta, self._now)
+            outcome = None if self._store.has(delta) else self._store.absorb(delta, self._now)
             if outcome is None:
                 continue
             replica = self._store.replicas[node]
@@ -441,6 +454,7 @@ class Gossip:
                     self._loose.append(delta)
             elif replica.upto > outcome.had_upto:
                 fresh.append(replica)
+                self._grown[node] = None
                 if not relay and self._passed_upto(replica) >= outcome.had_upto:
                     # It was sent to all nodes, or is an old update that this node missed, so it needs no relaying.
                     self._passed[node] = (replica.generation, replica.upto)
@@ -463,7 +477,7 @@ class Gossip:
         peers = self._store.peers
         if peers and self._room():
             digests, first, until = self._store.digests(self._rng.random())
-            self._send(self._rng.choice(peers), GossipDigest(digests, first, until))
+            self._send([self._rng.choice(peers)], GossipDigest(digests, first, until))
 
     def _room(self) -> int:
         """Return the size that the budget allows a message now; 0 if that is too little for one."""
@@ -477,30 +491,31 @@ class Gossip:
             return
         wants = self._behind(message.digests)
         room -= sum(map(digest_bytes, wants))
-        theirs = {NodeId(digest.node): digest for digest in message.digests}
-        replicas = [
-            replica
+        theirs = {digest.node: digest for digest in message.digests}
+        asked = [
+            (replica, theirs.get(replica.node))
             for replica in self._store.all_shareable()
-            if replica.node != sender and message.covers(replica.node)
+            if replica.missing_after(theirs.get(replica.node)) is not None
+            and replica.node != sender
+            and message.covers(replica.node)
         ]
-        self._rng.shuffle(replicas)  # when not all fits, different answerers send different parts
-        deltas, more = _missing(((replica, theirs.get(replica.node)) for replica in replicas), room)
+        self._rng.shuffle(asked)  # when not all fits, different answerers send different parts
+        deltas, more = _missing(asked, room)
         if deltas or wants:
-            self._send(sender, GossipDelta(deltas, wants, more))
+            self._send([sender], GossipDelta(deltas, wants, more))
 
     def _behind(self, digests: Iterable[NodeDigest]) -> list[NodeDigest]:
         """Digests of this node's own state where it lacks something that others have."""
         behind: list[NodeDigest] = []
         for digest in digests:
             node = NodeId(digest.node)
-            if node == self._own.node or self._store.refuses(node, digest.generation):
-                continue
             ours = self._store.replicas.get(node)
             if ours is None or ours.generation < digest.generation:
                 behind.append(NodeDigest(node, digest.generation, 0))
             elif ours.generation == digest.generation and ours.upto < digest.upto:
                 behind.append(ours.digest())
-        return behind
+        others = (digest for digest in behind if digest.node != self._own.node)
+        return [digest for digest in others if not self._store.refuses(NodeId(digest.node), digest.generation)]
 
     def _serve(self, sender: NodeId, wants: Iterable[NodeDigest]) -> None:
         """Send what a peer asked for."""
@@ -510,7 +525,7 @@ class Gossip:
         found = ((self._store.shareable(NodeId(want.node)), want) for want in wants)
         deltas, _ = _missing(((replica, want) for replica, want in found if replica is not None), room)
         if deltas:
-            self._send(sender, GossipPush(deltas, relay=False))
+            self._send([sender], GossipPush(deltas, relay=False))
 
     def _ask(self, sender: NodeId, gaps: Iterable[NodeId]) -> None:
         """Ask the sender of a push for what came before it, once an interval for each owner."""
@@ -520,7 +535,7 @@ class Gossip:
                 self._asked_s[node] = self._now
                 wants.append(self._store.replicas[node].digest())
         if wants and self._store.is_peer(sender):
-            self._send(sender, GossipDelta(wants=wants))
+            self._send([sender], GossipDelta(wants=wants))
 
 
 def _missing(asked: Iterable[tuple[Replica, NodeDigest | None]], room: int) -> tuple[list[NodeDelta], bool]:

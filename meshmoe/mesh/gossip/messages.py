@@ -486,7 +486,7 @@ _ENCODER = msgspec.msgpack.Encoder()
 def key_of(value: Value) -> str:
     """The key under which a value is kept."""
     name = _NAME_OF[type(value)]
-    return f"{name}/{value.layer}" if isinstance(value, Holdings | Claims | Demand) else name
+    return f"{name}/{value.layer}" if isinstance(value, (Holdings, Claims, Demand)) else name
 
 
 def is_of_model(key: str) -> bool:
@@ -685,7 +685,7 @@ def digest_bytes(digest: NodeDigest) -> int:
 
 def delta_bytes(delta: NodeDelta) -> int:
     """An upper estimate of a delta's size."""
-    return delta_overhead_bytes(delta.node) + sum(entry_bytes(entry) for entry in delta.entries)
+    return delta_overhead_bytes(delta.node) + sum(map(entry_bytes, delta.entries))
 
 
 def message_bytes(message: GossipPush | GossipDigest | GossipDelta) -> int:

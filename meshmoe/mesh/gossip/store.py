@@ -94,15 +94,18 @@ class Store:
         self.replicas: dict[NodeId, Replica] = {node: self.own}
         self.view = View()
         self._present: dict[NodeId, _Presence] = {}
+        self._peers: tuple[NodeId, ...] | None = None
         self._absent_until_s: dict[NodeId, float] = {}
         self._departed: dict[NodeId, tuple[int, float]] = {}
         self._with_other_model: set[NodeId] = set()
         self.view.show(node, generation, suspect=False, values={})
 
     @property
-    def peers(self) -> list[NodeId]:
+    def peers(self) -> Sequence[NodeId]:
         """Present nodes other than this one, in the order in which they came."""
-        return list(self._present)
+        if self._peers is None:
+            self._peers = tuple(self._present)
+        return self._peers
 
     def is_peer(self, node: NodeId) -> bool:
         """Whether a node is present, hence connected."""
@@ -112,6 +115,7 @@ class Store:
         """Record that a node is alive or suspect, and return whether this run of it was not present before."""
         known = self._present.get(node)
         self._present[node] = _Presence(generation, suspect)
+        self._peers = None
         self._absent_until_s.pop(node, None)
         self._departed.pop(node, None)
         replica = self.replicas.get(node)
@@ -125,6 +129,7 @@ class Store:
         known = self._present.get(node)
         if known is None or known.generation == generation:
             self._present.pop(node, None)
+            self._peers = None
             if node in self.replicas:
                 self._absent_until_s[node] = now + self._config.dead_retain_s
             self.view.hide(node)
@@ -135,6 +140,7 @@ class Store:
         if known is not None and known.generation > generation:
             return
         self._present.pop(node, None)
+        self._peers = None
         self._absent_until_s.pop(node, None)
         self._with_other_model.discard(node)
         self.view.hide(node)
@@ -153,6 +159,13 @@ class Store:
         for node, (_, until_s) in list(self._departed.items()):
             if now >= until_s:
                 del self._departed[node]
+
+    def has(self, delta: NodeDelta) -> bool:
+        """Return whether a delta would change nothing. In a large mesh, each arrives several times."""
+        replica = self.replicas.get(NodeId(delta.node))
+        if replica is None or replica.generation != delta.generation:
+            return False
+        return max(delta.after, delta.upto) <= replica.upto and delta.session <= replica.session
 
     def absorb(self, delta: NodeDelta, now: float) -> Absorbed | None:
         """Merge another owner's delta. Returns None if that owner or process run is not stored."""
@@ -367,7 +380,7 @@ class Replica:
 
     def after(self, version: int) -> Iterator[Entry]:
         """Entries with a version above ``version`` that are surely complete, ascending."""
-        start = bisect_right(self._by_version, version, key=lambda item: item[0])
+        start = bisect_right(self._by_version, (version + 1, ""))
         for place in range(start, len(self._by_version)):
             found, key = self._by_version[place]
             if found > self.upto:
@@ -615,7 +628,16 @@ class View:
         layer = int(layer_text) if layer_text else -1
         if self._experts_by_layer is not None:
             value = _within(self._experts_by_layer, value)
-        match value:
+        match value:  # The most frequent kinds come first.
+            case Holdings() | None if name == "holdings":
+                resident = value and value.resident
+                self._index_holdings(node, layer, resident or b"")
+                changed = msgspec.structs.replace(shown, holdings=_with(shown.holdings, layer, resident))
+                self.holders_version += 1
+            case Claims() | None if name == "claims":
+                changed = msgspec.structs.replace(shown, claims=_with(shown.claims, layer, value))
+            case Demand() | None if name == "demand":
+                changed = msgspec.structs.replace(shown, demand=_with(shown.demand, layer, value and value.rates))
             case NodeInfo():
                 changed = msgspec.structs.replace(shown, info=value)
             case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach() | KvEpoch():
@@ -633,15 +655,6 @@ class View:
                 changed = msgspec.structs.replace(shown, agreement=value.digest)
             case LocalModels():
                 changed = msgspec.structs.replace(shown, models=value.models)
-            case Holdings() | None if name == "holdings":
-                resident = value and value.resident
-                self._index_holdings(node, layer, resident or b"")
-                changed = msgspec.structs.replace(shown, holdings=_with(shown.holdings, layer, resident))
-                self.holders_version += 1
-            case Claims() | None if name == "claims":
-                changed = msgspec.structs.replace(shown, claims=_with(shown.claims, layer, value))
-            case Demand() | None if name == "demand":
-                changed = msgspec.structs.replace(shown, demand=_with(shown.demand, layer, value and value.rates))
             case _:
                 changed = msgspec.structs.replace(shown, **_UNTOLD.get(name, {}))
         self._nodes[node] = changed
@@ -649,10 +662,12 @@ class View:
         self.routine_changes += _is_routine(shown, value)
 
     def _index_holdings(self, node: NodeId, layer: int, resident: bytes) -> None:
-        holders = [holder for holder in self._holders.get(layer, ()) if holder[0] != node]
-        if bits := int.from_bytes(resident, "little"):
-            insort(holders, (node, bits))
-        self._holders[layer] = tuple(holders)
+        holders = self._holders.get(layer, ())
+        begin = bisect_right(holders, (node, -1))
+        end = begin + (begin < len(holders) and holders[begin][0] == node)
+        bits = int.from_bytes(resident, "little")
+        own = ((node, bits),) if bits else ()
+        self._holders[layer] = holders[:begin] + own + holders[end:]
 
 
 _UNTOLD: dict[str, dict[str, Any]] = {
@@ -677,11 +692,14 @@ _UNTOLD: dict[str, dict[str, Any]] = {
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 
 
+_MEASUREMENTS = Load, Links, Demand, Usage, Agreement
+
+
 def _is_routine(before: NodeView, value: Value | None) -> bool:
     """Return whether an entry brings only new measurements."""
     if isinstance(value, NodeInfo):
         return before.info is not None and value.with_speeds_of(before.info) == before.info
-    return isinstance(value, Load | Links | Demand | Usage | Agreement)
+    return isinstance(value, _MEASUREMENTS)
 
 
 def flipped_bits(before: bytes, after: bytes) -> Iterator[int]:

@@ -21,9 +21,10 @@ A plan only says where weights should be. Custody decides when they may be dropp
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache, partial
 
 import msgspec
 import networkx as nx
@@ -149,7 +150,7 @@ class Planner:
         """A digest of the neighborhood's nodes and plans, which is the same on all of them."""
         self._plans_for_others = True
         self._planned_s = -np.inf
-        self._planned_cost_s: float | None = None
+        self._planned_cost_s: Callable[[], float] | None = None
         """When this node last found no better plan, and the cost of the plan then. None while a pass is pending."""
         self._priced_view: PlannerView | None = None
         """The last view in which it has priced that plan. News from other neighborhoods changes no price."""
@@ -305,7 +306,7 @@ class Planner:
         mesh, current = self._placement(view)
         # A drift of the predicted time shows that speeds or the workload have changed:
         # test_a_drift_away_from_the_plan_causes_a_planning_pass.
-        return SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s]))
+        return SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s()]))
 
     def _is_back(self, now: float) -> bool:
         """Return whether the nodes and plans are those from before a recent restart."""
@@ -507,7 +508,7 @@ class Planner:
         """Keep the present plan until something changes, and update what the status says about it."""
         self._replan_s = np.inf
         self._planned_s = now
-        self._planned_cost_s = cost_s(mesh, current, current)
+        self._planned_cost_s = cache(partial(cost_s, mesh, current, current))  # An idle node never needs it.
         self._priced_view = view
         self.quiet = True
         self.use_version = view.use.version

@@ -18,7 +18,7 @@ class Rule(NamedTuple):
 RULES = {
     "plan-after-drift": Rule(
         "mesh/placement/planner.py",
-        "SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s]))",
+        "SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s()]))",
         "False",
         "a_drift_away",
     ),

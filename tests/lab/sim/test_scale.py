@@ -23,6 +23,7 @@ def test_searches_do_not_grow_with_the_nodes_and_gossip_grows_at_most_linearly()
     for change in ("crash", "join"):
         assert max(few[change].searches, many[change].searches) <= 3
         assert many[change].rest_bytes_per_s <= 2.2 * few[change].rest_bytes_per_s
+    assert few["join"].moved_experts == many["join"].moved_experts == 0
     assert many["start"].gossip_bytes <= 3 * few["start"].gossip_bytes, "a start also takes longer"
 
 

@@ -101,6 +101,16 @@ def test_urgent_news_is_passed_on_at_once():
     assert sent(bench.hear(MANY[1], GossipPush([holdings(MANY[0], 1)], urgent=True))) == []
 
 
+def test_a_flood_of_urgent_news_is_passed_on_in_few_messages():
+    bench = Bench(*MANY)
+    bench.run(3)
+    at_once = [push for node in MANY for push in sent(bench.hear(node, GossipPush([holdings(node, 1)], urgent=True)))]
+    assert len(at_once) <= DEFAULT.urgent_burst * DEFAULT.fanout
+    later = sent(bench.run(DEFAULT.interval_s))
+    assert len(later) == DEFAULT.fanout
+    assert {delta.node for push in at_once + later for delta in push.deltas} >= set(MANY)
+
+
 def test_news_with_a_gap_before_it_is_passed_on_as_it_came():
     bench = Bench(*MANY)
     bench.run(3)

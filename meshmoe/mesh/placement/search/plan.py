@@ -95,7 +95,7 @@ def _replaced_share(mesh: MeshCosts, held: Mask, current: Mask) -> float:
     current_bytes = mesh.held_bytes(current)
     free_bytes = np.maximum(0, mesh.capacity_bytes - current_bytes)
     replaced_bytes = np.maximum(0, mesh.held_bytes(held & ~current) - free_bytes)[current_bytes > 0]
-    return float(replaced_bytes.sum() / max(1, current_bytes.sum()))
+    return int(replaced_bytes.sum()) / max(1, int(current_bytes.sum()))
 
 
 def works(mesh: MeshCosts, held: Mask) -> bool:
