@@ -170,11 +170,8 @@ class _ScaleRows:
 
         async def has_settled() -> bool:
             nonlocal before, since_s, cpu_s
-            try:
-                states = [_state_at_rest(await node.status()) for node in self._server.nodes]
-            except httpx2.TransportError:
-                states = [None]
-            if None in states or states != before:
+            states = await self._states_at_rest()
+            if not states or states != before:
                 before = states
                 since_s = trio.current_time()
                 cpu_s = self._cpu_s()
@@ -183,6 +180,19 @@ class _ScaleRows:
 
         await self._server.wait_for(has_settled, _POLL_S)
         return since_s, cpu_s
+
+    async def _states_at_rest(self) -> list[object]:
+        """Return every node's state, or none if any is busy. The others are then spared the question."""
+        states = []
+        for node in self._server.nodes:
+            try:
+                state = _state_at_rest(await node.status())
+            except httpx2.TransportError:
+                return []
+            if state is None:
+                return []
+            states.append(state)
+        return states
 
     def _cpu_s(self) -> list[float]:
         return [sum(psutil.Process(node.pid).cpu_times()[:2]) for node in self._server.nodes]
