@@ -264,8 +264,11 @@ class Relay:
     def serve(self, job: Job) -> None:
         """Serve peers' calls as a job, for when the compute thread is not idle. Runs until cancelled."""
         while True:
-            self._lib.meshmoe_relay_run(self._address)
+            self._serve_queued()
             self._bell.wait(job)
+
+    def _serve_queued(self) -> None:
+        self._lib.meshmoe_relay_run(self._address)
 
     def reset_sequences(self) -> None:
         """Take back all prepared sequences and rebind to the backend, whose device or memory may have changed."""
