@@ -188,16 +188,15 @@ class DraftLengths:
             wrong one are not.
         accepted: How many of those were right.
         drafters: The drafters of the running requests.
+        step_times: Returns the fixed seconds and the seconds per row of the step for which tokens are being drafted.
     """
 
     def __init__(self) -> None:
         self.proposed = Counter[str]()
         self.accepted = Counter[str]()
         self.drafters = WeakSet[object]()
+        self.step_times: Callable[[], tuple[float, float]] = lambda: (0.5, 0.5)
         self._sources = {source: _Source(prior) for source, prior in _PRIOR.items()}
-        self._sums = [0.0] * 5
-        self._row_share = 1.0
-        """The time per row relative to the fixed time per step, when it was last measurable."""
 
     def acceptance(self, source: int, confidence: float | None = None) -> float:
         """Return the probability that a source's token is right if the tokens before it are.
@@ -264,10 +263,8 @@ class DraftLengths:
             self.proposed[name] += 1
             self.accepted[name] += hit
 
-    def took(self, rows: int, seconds: float) -> None:
-        """Record the duration of a decode step with ``rows`` rows."""
-        new = (1.0, rows, rows * rows, seconds, seconds * rows)
-        self._sums = [_DECAY * old + value for old, value in zip(self._sums, new, strict=True)]
+    def advance(self, seconds: float) -> None:
+        """Let a decode step's time pass. A model that has not drafted for long is then tried again."""
         for source in (MTP, DRAFT_MODEL):
             measured = self._sources[source]
             measured.idle_s += seconds
@@ -275,21 +272,6 @@ class DraftLengths:
                 measured.rate = _Rate(_PRIOR[source])
                 measured.spent_s = 0.0
                 measured.times_s.clear()
-
-    def step_times(self) -> tuple[float, float]:
-        """Return the fixed seconds per step and the seconds per row, from a linear fit of the measurements."""
-        n, x, xx, y, xy = self._sums
-        if not y:
-            return 0.5, 0.5
-        rows = max(1.0, x / n)
-        mean_s = y / n
-        spread = xx / n - rows**2
-        if spread < 0.05:  # All steps had the same size, so assume that at most half of the time depends on the rows.
-            row_s = mean_s / (rows + max(rows, 1 / self._row_share))
-        else:
-            row_s = min(max((xy / n - rows * mean_s) / spread, 0.02 * mean_s), 0.99 * mean_s / rows)
-            self._row_share = row_s / (mean_s - row_s * rows)
-        return mean_s - row_s * rows, row_s
 
 
 class DraftSequence(Protocol):

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
@@ -43,10 +43,12 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.remote import (
     RemoteCache,
     RemoteReleases,
+    Route,
     layers_by_node,
     local_layers,
     within,
 )
+from meshmoe.engine.pipeline.times import RouteTimes
 from meshmoe.engine.remote_interface import (
     LOGITS_ROWS_MAX,
     PassRows,
@@ -64,8 +66,6 @@ from meshmoe.mesh.placement.demand import RoutingLog
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
 from meshmoe.transport.messages import LayerRange, SequenceRows
-
-_STEPS_KEPT = 64
 
 
 class Columns(NamedTuple):
@@ -540,7 +540,7 @@ class Backend(ABC):
     Any thread may read an attribute, but each has one writer:
 
     - The compute thread changes ``blocks``, ``draft_lengths``, the drafters' state and a native backend's
-      ``residents``. It also appends to ``routing`` and ``steps_s``, which placement and route planning empty.
+      ``residents``. It also adds to ``times``, and to ``routing``, which placement empties.
     - The trio thread assigns the ``remote`` attributes, ``relay``, ``direct`` and ``on_wait`` before the first request.
       It assigns ``mtp``, ``draft_warning``, ``peer_groups`` and a native backend's ``group`` at any time.
       Each is replaced whole, and a request or a pass keeps the ``mtp`` or ``group`` with which it began.
@@ -570,7 +570,7 @@ class Backend(ABC):
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
-        steps_s: The durations of the most recent single-token decode steps.
+        times: What steps have taken on each route that is planned or in use.
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
 
@@ -605,7 +605,7 @@ class Backend(ABC):
         self.tokens_max_before = 0
         self.pauses = 1
         self.gpu_warning = ""
-        self.steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self.times: dict[Route, RouteTimes] = {}
         self.on_wait: list[Callable[[], None]] = []
 
     @property

@@ -1,6 +1,6 @@
 """Keeps every stage of a pipeline busy. Nothing here does I/O or reads a clock.
 
-- `times` measures what each stage takes.
+- `times` is the record of what steps take, on a pipeline or on any other route.
 - `plan` decides from that how responses are divided into micro-batches, and prompts into chunks.
 - `cuts` decides where one node's layers end and the next one's begin, by the load.
 """

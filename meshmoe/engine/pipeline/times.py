@@ -1,35 +1,78 @@
-"""Measures the stages of a pipeline. Each peer reports what it has computed on a step, without its time in queues."""
+"""The one record of what steps have taken on a route. It reads no clock itself.
+
+The scheduler adds each step once. Micro-batches, chunks, cuts, drafts, KV transfers and route planning all read the
+record, through two estimates that a stalled step does not move: a line of time against rows (`_fit`), and the median
+time per row of the latest chunks (`_median_row_s`).
+"""
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
+from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.pipeline.plan import chunk_work
 from meshmoe.mesh.placement.cost.inputs import ROW_SHARE
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 
-_SAMPLES_KEPT = 24
-"""More samples ride out longer disturbances, and follow a growing context later."""
-
-_REFIT_SAMPLES = 6
-"""Once there are so many samples, the times are computed again only after so many further ones."""
+_STEPS_KEPT = 64
+_STEPS_FITTED = 24
+"""A line through more steps rides out longer disturbances, and follows a growing context later."""
 
 _KNEES = 2.0 ** np.arange(-4, 14, 0.25)
-"""The candidates for a stage's *knee*: the number of rows that take as long as the fixed part of a step."""
+"""The candidates for a line's *knee*: the number of rows that take as long as the fixed part of a step."""
 
 _KNEE_INERTIA = 0.15
-_KNEE_NOISE_SHARE = 0.5
-"""To change a knee by a factor of e, the samples' relative errors must fall by so much in all, and by this share of the
-errors that no knee explains. Otherwise a machine whose speed varies would seem to have no fixed part at times."""
+"""To change a knee by a factor of e, the steps' relative errors must fall by so much in all."""
 
-_FEW_ROWS = 32
+_OLDER_WEIGHT = 0.7
+"""The weight of a chunk's rows, relative to those of the next one. A lower value follows a growing context sooner."""
 
 _LAYER_S = 1e-3
 """The time of a layer on a route that the router has not described. Only its first step goes by this."""
+
+type _Point = tuple[float, Mapping[str, float]]
+"""The size of a step, and what each node has taken for it."""
+
+
+class StepTime(NamedTuple):
+    """What one step has taken.
+
+    Attributes:
+        rows: Its rows.
+        computed_s: The time in this node's kernels.
+        waited_s: The time for which it has waited for peers.
+        began_s: When it began.
+        ended_s: When its tokens had been sampled.
+        peers_s: What each peer of its pipelines has computed, without queues. None unless all have reported that.
+        position: For a prefill step, the number of tokens before its first chunk. None for a decode step.
+        beside: Whether other requests decoded during this prefill step.
+        bypasses_group: Whether this node computed it without its group.
+    """
+
+    rows: int
+    computed_s: float
+    waited_s: float = 0.0
+    began_s: float = 0.0
+    ended_s: float = 0.0
+    peers_s: Mapping[str, float] | None = None
+    position: int | None = None
+    beside: bool = False
+    bypasses_group: bool = False
+
+
+class _Fit(NamedTuple):
+    """Each node's line, the number of steps on which they rest, and the number that had been added by then."""
+
+    lines: Mapping[str | None, Stage] = {}
+    points: int = 0
+    added: int = 0
 
 
 def assumed_costs(route: Route, layers: int) -> PipelineCosts:
@@ -42,96 +85,157 @@ def assumed_costs(route: Route, layers: int) -> PipelineCosts:
     return PipelineCosts(tuple(Stage(node, own_s, ROW_SHARE * own_s, counts[node]) for node, own_s in times_s.items()))
 
 
-class MeasuredStages:
-    """The nodes' times for one kind of step on one route.
-
-    Steps of one size show only a stage's speed. How its time divides into a fixed part and a part per row then stays as
-    it was predicted, or as earlier steps have shown it.
-    """
-
-    def __init__(self) -> None:
-        self._samples: deque[tuple[float, Mapping[str, float]]] = deque(maxlen=_SAMPLES_KEPT)
-        self._unused = 0
-        self._fitted: dict[str | None, Stage] = {}
-
-    def add(self, rows: float, times_s: Mapping[str, float]) -> None:
-        """Record what every node of the route has taken for a step."""
-        self._samples.append((rows, times_s))
-        self._unused += 1
-
-    def carried_over(self, own: Sequence[Stage], other: Sequence[Stage]) -> MeasuredStages | None:
-        """Return what these samples mean for another cut, given the predicted stages of both.
-
-        Returns None unless they say something about each of its nodes.
-        """
-        before = {stage.node: stage for stage in own if stage.time_s(1) > 0}
-        after = {stage.node: stage for stage in other if stage.node is not None}
-        if not self._samples or not after.keys() <= before.keys():
-            return None
-        carried = MeasuredStages()
-        for rows, times_s in self._samples:
-            factors = {node: stage.time_s(rows) / before[node].time_s(rows) for node, stage in after.items()}
-            carried.add(rows, {node: factor * times_s.get(node, 0.0) for node, factor in factors.items()})
-        # The next fit keeps these knees, unless the samples show others.
-        known = (stage for stage in self._fitted.values() if stage.node in after)
-        carried._fitted = {stage.node: stage._replace(layers=after[stage.node or HOME].layers) for stage in known}
-        return carried
-
-    def correct(self, predicted: Sequence[Stage]) -> tuple[Stage, ...]:
-        """Return the stages with the measured times of their nodes."""
-        if self._unused >= _REFIT_SAMPLES or (self._unused and len(self._samples) <= _REFIT_SAMPLES):
-            self._unused = 0
-            stages = (self._fitted.get(stage.node, stage) for stage in predicted if stage.node is not None)
-            self._fitted = {stage.node: self._fit(stage) for stage in stages}
-        return tuple(self._fitted.get(stage.node, stage) for stage in predicted)
-
-    def _fit(self, before: Stage) -> Stage:
-        """Return the line with the least absolute relative error, which a stalled step does not move."""
-        rows = np.array([rows for rows, _ in self._samples])
-        times_s = np.array([times_s.get(before.node or HOME, 0.0) for _, times_s in self._samples])
-        scales = np.sort(np.log(np.maximum(times_s, 1e-7) / (_KNEES[:, None] + rows)), axis=1)
-        medians = scales[:, (len(rows) - 1) // 2]
-        knee_before = max(before.fixed_s, 1e-9) / max(before.row_s, 1e-12)
-        errors = np.abs(scales - medians[:, None])
-        inertia = max(_KNEE_INERTIA, _KNEE_NOISE_SHARE * len(rows) * np.median(errors, axis=1).min())
-        best = (errors.sum(axis=1) + inertia * np.abs(np.log(_KNEES / knee_before))).argmin()
-        row_s = float(np.exp(medians[best]))
-        return before._replace(fixed_s=float(_KNEES[best]) * row_s, row_s=row_s)
-
-
-class PipelineTimes:
-    """The measured times of one route.
+class RouteTimes:
+    """The latest steps of one route. It belongs to the compute thread, unless a method says otherwise.
 
     Attributes:
-        decode_steps: The number of decode steps that have been measured.
+        predicted: The route's costs as the router expects them.
+        small_steps: How many decode steps, and chunks of at most one KV block, have been added.
     """
 
-    def __init__(self) -> None:
-        self._decode = MeasuredStages()
-        self._prefill = MeasuredStages()
-        self.decode_steps = 0
+    def __init__(self, predicted: PipelineCosts | None = None) -> None:
+        self.predicted = predicted or PipelineCosts(())
+        self.small_steps = 0
+        self._small: deque[StepTime] = deque(maxlen=_STEPS_KEPT)
+        """A chunk of a few rows calls only some of the experts. So it shows what a larger micro-batch would take."""
+        self._chunks: deque[StepTime] = deque(maxlen=_STEPS_KEPT)
+        self._chunk_count = 0
+        self._fits: dict[str, _Fit] = {}
 
-    def decoded(self, rows: int, times_s: Mapping[str, float]) -> None:
-        """Record what every node of the route has taken for a decode step."""
-        self._decode.add(rows, times_s)
-        self.decode_steps += 1
+    def add(self, step: StepTime) -> None:
+        """Record a step that has just ended."""
+        if step.position is None or step.rows <= BLOCK_TOKENS:
+            self._small.append(step)
+            self.small_steps += 1
+        if step.position is not None:
+            overlaps_until_s = self._chunks[-1].ended_s if self._chunks else 0.0  # That time counts only once.
+            self._chunks.append(step._replace(began_s=max(step.began_s, overlaps_until_s)))
+            self._chunk_count += 1
 
-    def prefilled(self, rows: int, work: float, times_s: Mapping[str, float]) -> None:
-        """Record the same for a prefill step, given its `meshmoe.engine.pipeline.plan.chunk_work`.
+    def take_over(self, before: RouteTimes) -> None:
+        """Continue from another cut's chunks, if they say something about each node of this one.
 
-        A few rows call only some of the experts, as a decode step does. So they show what a larger micro-batch would
-        take, which no decode step may ever try.
+        Chunks are too few to replace this cut's older ones soon.
         """
-        if rows <= _FEW_ROWS:
-            self._decode.add(rows, times_s)
-        else:
-            self._prefill.add(work, times_s)
+        theirs = {stage.node: stage for stage in before.predicted.prefill if stage.time_s(1) > 0}
+        ours = {stage.node: stage for stage in self.predicted.prefill if stage.node is not None}
+        if not before._chunks or not ours.keys() <= theirs.keys():
+            return
+        self._chunks.clear()
+        for step in before._chunks:
+            factors = {node: stage.time_s(step.rows) / theirs[node].time_s(step.rows) for node, stage in ours.items()}
+            peers_s = step.peers_s and {node: factors.get(node, 0.0) * own_s for node, own_s in step.peers_s.items()}
+            self._chunks.append(step._replace(computed_s=factors.get(HOME, 1.0) * step.computed_s, peers_s=peers_s))
+        self._chunk_count += 1
+        # The next fit keeps these knees, unless the steps show others.
+        known = before._fits.get("prefill", _Fit()).lines
+        lines = {node: known[node]._replace(layers=stage.layers) for node, stage in ours.items() if node in known}
+        self._fits["prefill"] = _Fit({**lines})
 
-    def take_over(self, before: PipelineTimes, predicted_before: PipelineCosts, predicted: PipelineCosts) -> None:
-        """Continue from another cut's prefill times. Chunks are too few to replace this cut's older times soon."""
-        self._prefill = before._prefill.carried_over(predicted_before.prefill, predicted.prefill) or self._prefill
+    @property
+    def costs(self) -> PipelineCosts:
+        """The costs of a route that uses peers: as measured, or else as predicted."""
+        predicted = self.predicted
+        decode = self._lines("decode", predicted.decode, self.small_steps, self._decode_points)
+        prefill = self._lines("prefill", predicted.prefill, self._chunk_count, self._prefill_points)
+        return predicted._replace(decode=decode, prefill=prefill)
 
-    def correct(self, predicted: PipelineCosts) -> PipelineCosts:
-        """Return the route's costs with what has been measured."""
-        decode = self._decode.correct(predicted.decode)
-        return predicted._replace(decode=decode, prefill=self._prefill.correct(predicted.prefill))
+    def decode_step_s(self) -> tuple[float, float]:
+        """Return the fixed time of a whole decode step, and its time per row.
+
+        Until steps of two sizes show more, at most half of the time is taken to depend on the rows.
+        """
+        (line,) = self._lines("whole", [Stage(HOME, 0.5, 0.5)], self.small_steps, self._whole_points)
+        return line.fixed_s, line.row_s
+
+    @property
+    def decode_computed_s(self) -> float:
+        """The time that this node computes in a decode step; 0 before the first."""
+        return median([step.computed_s for step in self._decode_steps()[-_STEPS_FITTED:]] or [0.0])
+
+    @property
+    def prefill_token_s(self) -> float | None:
+        """The time that the whole route takes per token of a prompt; None until it has prefilled a KV block."""
+        if sum(step.rows for step in self._chunks) < BLOCK_TOKENS:
+            return None
+        return _median_row_s((step.rows, step.ended_s - step.began_s) for step in self._chunks)
+
+    def chunk_row_s(self, *, beside: bool) -> float | None:
+        """Return what this node computes per row of a chunk, or None before the first.
+
+        Chunks are smaller ``beside`` responses, and so take longer per row.
+        """
+        return _median_row_s((step.rows, step.computed_s) for step in self._chunks if step.beside == beside)
+
+    def single_tokens_s(self, since_s: float) -> list[float]:
+        """Return the durations of the decode steps of one row that began after some time. Safe on any thread."""
+        steps = (step for step in self._decode_steps() if step.began_s >= since_s and not step.bypasses_group)
+        return [step.ended_s - step.began_s for step in steps if step.rows == 1]
+
+    def _decode_steps(self) -> list[StepTime]:
+        return [step for step in self._small.copy() if step.position is None]
+
+    def _decode_points(self) -> list[_Point]:
+        points = list[_Point]()
+        for step in self._small:
+            if step.peers_s:  # Python takes a part of a decode step that matters.
+                home_s = step.ended_s - step.began_s - step.waited_s if step.position is None else step.computed_s
+                points.append((step.rows, {**step.peers_s, HOME: home_s}))
+        return points
+
+    def _prefill_points(self) -> list[_Point]:
+        return [
+            (chunk_work(self.predicted, step.position or 0, step.rows), {**step.peers_s, HOME: step.computed_s})
+            for step in self._chunks
+            if step.peers_s and step.rows > BLOCK_TOKENS
+        ]
+
+    def _whole_points(self) -> list[_Point]:
+        return [(step.rows, {HOME: step.computed_s + step.waited_s}) for step in self._decode_steps()]
+
+    def _lines(
+        self, kind: str, predicted: Sequence[Stage], added: int, find_points: Callable[[], list[_Point]]
+    ) -> tuple[Stage, ...]:
+        """Return the stages with their measured lines, which are fitted again once a quarter of the steps are new."""
+        fit = self._fits.get(kind, _Fit())
+        if added - fit.added >= max(1, fit.points // 4):
+            points = find_points()[-_STEPS_FITTED:]
+            before = [fit.lines.get(stage.node, stage) for stage in predicted if stage.node is not None and points]
+            lines = {stage.node: _fit(stage, points, is_eager=kind == "whole") for stage in before}
+            fit = _Fit(lines or fit.lines, len(points), added)
+            self._fits[kind] = fit
+        return tuple(fit.lines.get(stage.node, stage) for stage in predicted)
+
+
+def _fit(before: Stage, points: Sequence[_Point], *, is_eager: bool) -> Stage:
+    """Return a node's line with the least absolute relative error.
+
+    Steps of one size show only its speed, so the knee then stays as it was. It also resists as much as the times vary,
+    or a machine whose speed varies would seem to have no fixed part at times. A line for drafts ``is_eager`` instead:
+    only if it promises a gain are there steps of other sizes, which can correct it.
+    """
+    rows = np.array([rows for rows, _ in points])
+    times_s = np.array([times_s.get(before.node or HOME, 0.0) for _, times_s in points])
+    scales = np.sort(np.log(np.maximum(times_s, 1e-7) / (_KNEES[:, None] + rows)), axis=1)
+    medians = scales[:, (len(rows) - 1) // 2]
+    errors = np.abs(scales - medians[:, None])
+    knee = max(before.fixed_s, 1e-9) / max(before.row_s, 1e-12)
+    inertia = _KNEE_INERTIA
+    if not is_eager:
+        inertia = max(inertia, len(rows) * np.median(errors, axis=1).min() / 2)
+    elif rows.min() == rows.max():
+        knee = max(knee, rows[0])
+    best = (errors.sum(axis=1) + inertia * np.abs(np.log(_KNEES / knee))).argmin()
+    row_s = float(np.exp(medians[best]))
+    return before._replace(fixed_s=float(_KNEES[best]) * row_s, row_s=row_s)
+
+
+def _median_row_s(chunks: Iterable[tuple[int, float]]) -> float | None:
+    """Return the median time of a row, given some chunks' rows and times, oldest first. Later rows count more."""
+    weighted = sorted((took_s / rows, rows / _OLDER_WEIGHT**at) for at, (rows, took_s) in enumerate(chunks))
+    left = sum(weight for _, weight in weighted) / 2
+    for row_s, weight in weighted:
+        left -= weight
+        if left <= 0:
+            return max(row_s, 1e-9)
+    return None

@@ -49,9 +49,6 @@ _ESTIMATE_S_MIN = 2e-4
 _UNKNOWN_ROUTE_S = 0.01
 """The least that is assumed for a route without an estimate, as what remains of a failed one. It is a CPU's time."""
 
-_MEMORY_TOKENS = 2048
-"""The prefill time is averaged over roughly this many recent tokens."""
-
 _FORGOTTEN_MAX = 2
 """After this many pipeline failures with no token in between, a forgotten request is computed from its start."""
 
@@ -62,27 +59,6 @@ _FINISHED_MAX = 8
 """The most finished requests whose standby copies are still being completed."""
 
 _log = logging.getLogger(__name__)
-
-
-class _PrefillTime:
-    """The measured prefill time of one route, including the time spent on its peers."""
-
-    def __init__(self) -> None:
-        self._total_s = 0.0
-        self._tokens = 0.0
-        self._ended_s = 0.0
-
-    @property
-    def token_s(self) -> float | None:
-        """The recent time per token. None until enough tokens have been prefilled."""
-        return self._total_s / self._tokens if self._tokens >= BLOCK_TOKENS else None
-
-    def add(self, tokens: int, began_s: float, ended_s: float) -> None:
-        """Record a prefill step. Chunks overlap in a pipeline, and that time counts once."""
-        kept = 0.5 ** (tokens / _MEMORY_TOKENS)
-        self._total_s = kept * self._total_s + ended_s - max(began_s, self._ended_s)
-        self._tokens = kept * self._tokens + tokens
-        self._ended_s = ended_s
 
 
 class KvTransfers:
@@ -102,7 +78,6 @@ class KvTransfers:
         self._compute = compute
         self._nursery = nursery
         self._wake = wake
-        self._prefill_times: dict[Route, _PrefillTime] = {}
         self._finished: deque[trio.CancelScope] = deque()
 
     # -- on the compute thread ---------------------------------------------------------------------------------------
@@ -126,17 +101,8 @@ class KvTransfers:
         return self.token_s if route in table else max(self.token_s, _UNKNOWN_ROUTE_S)
 
     def _measured_token_s(self, route: Route) -> float | None:
-        times = self._prefill_times.get(route)
-        return None if times is None else times.token_s
-
-    def prefilled(self, tokens: int, began_s: float, route: Route | None = None) -> None:
-        """Record a prefill step that has just ended on a route, by default the usual one."""
-        table = self._backend.routes
-        route = table.usual if route is None else route
-        if route not in self._prefill_times:
-            current = {other: times for other, times in self._prefill_times.items() if other in table}
-            self._prefill_times = current | {route: _PrefillTime()}
-        self._prefill_times[route].add(tokens, began_s, perf_counter())
+        times = self._backend.times.get(route)
+        return None if times is None else times.prefill_token_s
 
     def ready(self, request: Request) -> bool:
         """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""

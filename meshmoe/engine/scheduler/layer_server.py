@@ -25,8 +25,8 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LOGITS_ROWS_MAX, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
-from meshmoe.engine.scheduler.chunking import is_large
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences, SequenceKey
+from meshmoe.engine.scheduler.step_plan import is_large
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import SequenceRows
 
@@ -179,7 +179,7 @@ class LayerServer:
         return Priority.PREFILL if self._is_large(step) else Priority.PEER_PREFILL
 
     def _is_large(self, step: PeerStep) -> bool:
-        return is_large(step.rows.size, has_gpu=self._backend.gpu is not None)
+        return is_large(step.rows.size) and self._backend.gpu is None
 
     def _schedule(self) -> list[PeerStep]:
         """Choose the next batch: the first runnable step, and later ones for the same layer range."""

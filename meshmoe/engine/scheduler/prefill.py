@@ -12,7 +12,8 @@ Prompts that arrive together are all prefilled before their responses begin, wit
 their decode steps. Otherwise the first would end before the last began, and each would read the weights for itself.
 Responses that are *held* in this way still get a token about every `HELD_S_MAX`.
 
-`meshmoe.engine.scheduler.chunking` decides the size of each chunk.
+`meshmoe.engine.scheduler.step_plan` decides the size of a step. Its chunks are then fitted to the backend, to the KV
+cache and to the prompts' images.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from collections.abc import Callable, Collection, Sequence
 from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX, ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.sampling.scoring import scored_rows_max
 from meshmoe.engine.scheduler.block_account import BlockAccount
-from meshmoe.engine.scheduler.chunking import StepBudget, chunk_size, fitted_size
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.step_plan import ROWS_FOLLOWING_MAX, StepPlan
 
 TOGETHER_S = 0.25
 """For so long after its arrival, a response may wait for any prompts. A user does not notice that."""
@@ -100,32 +101,29 @@ class PrefillPlanner:
         self,
         requests: Sequence[Request],
         routes: Collection[Route],
-        budget: StepBudget,
+        plan: StepPlan,
         planned_rows: Callable[[Request], int | None],
-        *,
-        overtakes: bool,
     ) -> dict[Request, int]:
         """Return the number of tokens to prefill for each request of the next step.
 
         Args:
             requests: The requests of the step's queue, oldest first.
             routes: The routes that can take a step now.
-            budget: Its limits. A short prompt shares no large step with a much longer chunk, for which it would wait.
+            plan: Its limits. A short prompt shares no large step with a much longer chunk, for which it would wait.
             planned_rows: Returns the size that is planned for a step that begins with a running request, if any.
-            overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
         """
         prompts = [request for request in requests if not request.decoding and request.has_event_capacity]
         short = self._short_ones(prompts)
         first = short if self._lead_tokens < LEAD_TOKENS else []
         chunks = dict[Request, int]()
-        left = budget.rows
+        left = plan.rows
         is_full = False
-        for request in first if overtakes else (*first, *(one for one in prompts if one not in first)):
+        for request in first if plan.overtakes else (*first, *(one for one in prompts if one not in first)):
             taken = sum(chunks.values())
             rows = min(left, request.pending)
-            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > budget.small_rows):
+            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > plan.small_rows):
                 break
-            if request.next_pipelines not in routes or (request.busy and (overtakes or not request.follows)):
+            if request.next_pipelines not in routes or (request.busy and (plan.overtakes or not request.follows)):
                 continue
             if not request.busy and not request.sequence.reading:
                 if self._awaits_prefix(request, prompts):
@@ -185,20 +183,39 @@ class PrefillPlanner:
         """Add a running request's next chunk if it can share the step and gets its blocks. Returns the budget left."""
         if request.nodes != next(iter(chunks), request).nodes:
             return left
-        size = chunk_size(self._backend, request, left, None if chunks else planned_rows(request))
+        planned = None if chunks else planned_rows(request)
+        is_shared = bool(request.pipelines or request.followers)
+        available = planned or (min(left, ROWS_MAX) if is_shared else left)  # Every peer accepts so many.
+        whole_rows = planned or min(available, ROWS_FOLLOWING_MAX)
+        is_alone = bool(request.pipelines) and (request.busy or request.pending > whole_rows)
+        rows = min(whole_rows if is_alone else available, request.pending)
         if request.unscored_rows:
             taken = sum(count for one, count in chunks.items() if one.unscored_rows)
             rows_max = scored_rows_max(self._backend.sizes.vocabulary) - taken
             if rows_max <= 0:
                 return left
-            if size.rows > rows_max:
-                size = size._replace(rows=rows_max, is_alone=bool(request.pipelines))
+            if rows > rows_max:
+                rows = rows_max
+                is_alone = bool(request.pipelines)
         # Pipelined chunks hold one sequence each, so a failure affects only that request.
-        shares = not size.is_alone and request.sequence.reading >= request.isolated_until
+        shares = not is_alone and request.sequence.reading >= request.isolated_until
         if chunks and not shares:
             return left
-        count = fitted_size(request, size.rows, self._account, offloads=self._backend.offloads)
+        offloads = self._backend.offloads
+        count = request.chunk or _around_images(request, self._account.chunk_rows(request, rows, offloads=offloads))
         if not self._account.grant(request, count):
             return left
         chunks[request] = count
-        return size.available_rows - count if self._backend.is_batch_invariant and shares else 0
+        return available - count if self._backend.is_batch_invariant and shares else 0
+
+
+def _around_images(request: Request, rows: int) -> int:
+    """Adjust a chunk size so that the chunk does not split an image with bidirectional attention.
+
+    Only a lone CPU computes such attention, so a chunk beyond `ROWS_MAX` leaves the image to a chunk of its own.
+    """
+    begin = request.sequence.reading
+    for places in request.whole_images:
+        if begin + rows in places[1:] or (rows > ROWS_MAX and begin <= places.start < begin + rows):
+            return places.start - begin if begin < places.start else places.stop - begin
+    return rows

@@ -435,13 +435,12 @@ class Request:
         total = len(self.emitter.ids)
         return [PromptProgressEvent(read=read, total=total, shared=self.stats.shared_tokens)]
 
-    def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None, lengths: DraftLengths) -> list[GenerationEvent]:
+    def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None) -> list[GenerationEvent]:
         """Sample from the output of `decode_rows`, roll back rejected drafts, and return the events for the client.
 
         Args:
             logits: A ``[vocabulary]`` tensor for each of the n rows.
             hidden: ``[n, H]``, their final hidden states, or None.
-            lengths: Unused; the drafter records which of its tokens were right.
         """
         emitter = self.emitter
         drafts = self.flight.drafts[0]

@@ -21,13 +21,11 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
-from meshmoe.engine.pipeline.times import PipelineTimes, assumed_costs
+from meshmoe.engine.pipeline.times import RouteTimes, assumed_costs
 from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
-from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.mesh.placement.balance import Balancer, RouteLoad
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
 
 _RECORDS_KEPT = 5
 
@@ -44,21 +42,12 @@ class RouteQueue:
     Attributes:
         route: That route.
         requests: Its requests, oldest first.
-        chunk_rows: Sizes the prefill chunks on that route.
-        decode_s: The time that this node computes in one of its decode steps; 0 before the first.
         held_until_s: While its responses wait for its prompts, the ``perf_counter()`` time of their next step.
     """
 
-    def __init__(self, route: Route, chunk_rows: ChunkRows | None = None) -> None:
+    def __init__(self, route: Route) -> None:
         self.route = route
         self.requests: list[Request] = []
-        self.chunk_rows = chunk_rows or ChunkRows()
-        self.decode_s = 0.0
-        self.held_until_s = math.inf
-
-    def decoded(self, took_s: float) -> None:
-        """Record this node's time for a decode step."""
-        self.decode_s += (took_s - self.decode_s) / (8 if self.decode_s else 1)
         self.held_until_s = math.inf
 
     @property
@@ -91,12 +80,10 @@ class RouteQueues:
         self._queues: dict[Route, RouteQueue] = {}
         """Those that have requests."""
         self._queue_of: dict[Request, RouteQueue] = {}
-        self._chunk_rows: dict[Route, ChunkRows] = {}
-        self._pipeline_times: dict[Route, PipelineTimes] = {}
         self._cut: Route | None = None
         """The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do."""
         self._cut_steps = 0
-        """`PipelineTimes.decode_steps` when the cut was last reviewed."""
+        """`RouteTimes.small_steps` when the cut was last reviewed."""
         self._balancer = Balancer[Route](BLOCK_TOKENS)
         self._table = backend.routes
         self._avoided = Avoided()
@@ -130,18 +117,13 @@ class RouteQueues:
         """Return a request's queue."""
         return self._queue_of[request]
 
-    def chunk_rows(self, route: Route) -> ChunkRows:
-        """Return the measured times of a route's chunks. They end with it, because they say nothing about another."""
-        return self._chunk_rows.setdefault(route, ChunkRows())
-
-    def pipeline_times(self, route: Route) -> PipelineTimes:
-        """Return the measured times of the stages of a route that uses peers."""
-        return self._pipeline_times.get(route) or self._pipeline_times.setdefault(route, PipelineTimes())
-
-    def costs(self, route: Route) -> PipelineCosts:
-        """Return what the steps take on a route that uses peers: as measured, or else as predicted."""
-        predicted = self._table.costs.get(route) or assumed_costs(route, len(self._backend.sizes.moe))
-        return self.pipeline_times(route).correct(predicted)
+    def times(self, route: Route) -> RouteTimes:
+        """Return the record of a route's steps. It ends with the route, because it says nothing about another."""
+        records = self._backend.times
+        if route not in records:
+            predicted = self._table.costs.get(route) or assumed_costs(route, len(self._backend.sizes.moe))
+            records[route] = RouteTimes(predicted)
+        return records[route]
 
     def unsent_tokens(self, request: Request) -> int:
         """Estimate how many tokens of a prompt are neither cached nor in a step."""
@@ -250,9 +232,10 @@ class RouteQueues:
         self._avoided = avoided
         self._is_due = True
         in_use = {request.pipelines for request in self._requests}
-        self._chunk_rows = {route: one for route, one in self._chunk_rows.items() if route in table or route in in_use}
-        times = self._pipeline_times
-        self._pipeline_times = {route: one for route, one in times.items() if route in table or route in in_use}
+        backend = self._backend
+        backend.times = {route: one for route, one in backend.times.items() if route in table or route in in_use}
+        for route, times in backend.times.items():
+            times.predicted = table.costs.get(route, times.predicted)
         if self._cut not in table.cuts:
             self._cut = None
         self._balancer.keep_only({**table.offers, **table.ungrouped})
@@ -261,8 +244,8 @@ class RouteQueues:
         """Return whether concurrent responses have shown enough of the stages' times for another look at the cut."""
         if not self._table.cuts or len(self._requests) < 2:
             return False
-        times = self.pipeline_times(self._table.usual if self._cut is None else self._cut)
-        return not 0 <= times.decode_steps - self._cut_steps < _CUT_STEPS
+        times = self.times(self._table.usual if self._cut is None else self._cut)
+        return not 0 <= times.small_steps - self._cut_steps < _CUT_STEPS
 
     def _review_cut(self) -> None:
         """Decide which cut of the usual route its requests take."""
@@ -270,16 +253,15 @@ class RouteQueues:
         if not table.cuts or table.usual not in table.costs:
             return
         present = table.usual if self._cut is None else self._cut
-        self._cut_steps = self.pipeline_times(present).decode_steps
+        self._cut_steps = self.times(present).small_steps
         cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
         requests = [one for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
         if any(one.running and one.pipelines != one.route.now.pipelines for one in requests):
             return  # The last change is still under way.
-        chosen = choose_cut(cuts, present, self.costs(present), list(map(self._work, requests)))
+        chosen = choose_cut(cuts, present, self.times(present).costs, list(map(self._work, requests)))
         if chosen != present:
             # Older times would send the requests back: test_a_cut_begins_with_the_latest_times.
-            times = self.pipeline_times(chosen)
-            times.take_over(self.pipeline_times(present), table.costs[present], table.costs[chosen])
+            self.times(chosen).take_over(self.times(present))
             self._cut = None if chosen == table.usual else chosen
             self._is_due = True
 
@@ -373,7 +355,7 @@ class RouteQueues:
             self._join_queue(request, route)
 
     def _join_queue(self, request: Request, route: Route) -> None:
-        queue = self._queues.setdefault(route, RouteQueue(route, self.chunk_rows(route)))
+        queue = self._queues.setdefault(route, RouteQueue(route))
         self._queue_of[request] = queue
         queue.requests.append(request)
         if request is not self._requests[-1]:

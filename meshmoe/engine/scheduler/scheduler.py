@@ -20,6 +20,7 @@ peer fails to compute its layers, the request starts again from the blocks that 
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -37,7 +38,7 @@ from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.fair_queue import position_among
 from meshmoe.engine.generation import GenerationEvent
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError, Row
-from meshmoe.engine.pipeline.plan import chunk_work
+from meshmoe.engine.pipeline.times import StepTime
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
@@ -50,9 +51,9 @@ from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
-from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner, begins_on_peer
+from meshmoe.engine.scheduler.step_plan import WORKERS, begins_on_peer
+from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.mesh.placement.cost.stages import HOME
 from meshmoe.transport.base import next_beat
 
 MULTI_STEP_S = 0.03
@@ -73,17 +74,15 @@ class _Output(NamedTuple):
 
     Attributes:
         step: The step, or the part of it, that was computed.
-        rows: Total number of rows.
+        time: What it has taken so far.
         logits: For each request, the logits of the rows that asked for them; see `Batch.execute`.
         hidden: For each request, ``[n, H]`` final hidden states of its last n rows. None if no MTP layer needs them.
-        began_s: The ``perf_counter()`` time at which the pass began.
     """
 
     step: ScheduledStep
-    rows: int
+    time: StepTime
     logits: Sequence[Sequence[Tensor]]
     hidden: Sequence[Tensor | None]
-    began_s: float
 
 
 class Scheduler:
@@ -208,20 +207,6 @@ class Scheduler:
         if all(one.step is not None or not one.running for one in self._steps.workers):
             self._compute.job_loop.post(self._start_worker)
 
-    def _time_stages(self, batch: Batch, step: ScheduledStep, rows: int, began_s: float) -> None:
-        """Record what each node of a pipeline has taken for a forward pass that has just ended."""
-        if not batch.stages_s or step.requests[0].layers is not None:
-            return
-        queues = self._steps.queues
-        times = queues.pipeline_times(step.pipelines)
-        if not step.chunks:  # Python takes a part of a decode step that matters.
-            home_s = perf_counter() - began_s - batch.peers.waited_s
-            times.decoded(rows, batch.stages_s | {HOME: home_s})
-        else:
-            position = step.requests[0].sequence.length - step.chunks[0]
-            work = chunk_work(queues.costs(step.pipelines), position, rows)
-            times.prefilled(rows, work, batch.stages_s | {HOME: batch.computed_s})
-
     # -- run ---------------------------------------------------------------------------------------------------------
 
     def _run(self, batch: Batch, step: ScheduledStep) -> Iterator[_Output]:
@@ -237,14 +222,11 @@ class Scheduler:
         else:
             queues = self._steps.queues
             if step.chunks:
-                times = queues.chunk_rows(step.requests[0].pipelines)
-                times.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
-                self._transfers.prefilled(sum(step.chunks), whole.began_s, step.requests[0].pipelines)
                 self._account.reconsider()
                 for request in step.requests:
                     queues.note_step(request)
             else:
-                queues.of(step.requests[0]).decoded(batch.computed_s)
+                queues.of(step.requests[0]).held_until_s = math.inf
             yield whole
             return
         for request, length in zip(step.requests, lengths, strict=True):
@@ -254,7 +236,7 @@ class Scheduler:
                 request.isolated_until = lengths[at] + (step.chunks[at] if step.chunks else 1)
                 continue
             try:
-                part = self._forward(batch, ScheduledStep([request], step.chunks[at : at + 1]))
+                part = self._forward(batch, ScheduledStep([request], step.chunks[at : at + 1], step.beside))
             except BatchAbandonedError:
                 return
             except Exception as error:
@@ -276,9 +258,19 @@ class Scheduler:
             self._compute.job_loop.flush()
         batch.alone = any(request.bypasses_group for request in requests)
         batch.wants_all_hidden = any(request.drafter.reads_prompt for request in requests)
+        position = requests[0].sequence.reading if step.chunks else None
         found = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
         self.stalls.passes += 1
-        self._time_stages(batch, step, sum(counts), began_s)
+        time = StepTime(
+            rows=sum(counts),
+            computed_s=batch.computed_s,
+            waited_s=batch.peers.waited_s,
+            began_s=began_s,
+            peers_s=batch.stages_s if requests[0].layers is None else None,
+            position=position,
+            beside=step.beside,
+            bypasses_group=batch.alone,
+        )
         logits = []
         at = 0
         for own in rows:
@@ -286,19 +278,20 @@ class Scheduler:
             logits.append(found[at : at + wanted])
             at += wanted
         if not step.chunks:
-            self._draft_lengths.took(at, batch.computed_s + batch.peers.waited_s)
+            self._draft_lengths.advance(time.computed_s + time.waited_s)
         if not any(request.drafter.wants_hidden for request in requests):
-            return _Output(step, sum(counts), logits, [None] * len(requests), began_s)
+            return _Output(step, time, logits, [None] * len(requests))
         hidden = torch.split(batch.outcome(), counts)
         if not batch.wants_all_hidden and pipelines and pipelines[-1][-1].end == len(self._backend.sizes.moe):
             # The peer with the last layer has returned only the rows that need logits.
             hidden = tuple(own[len(own) - len(of) :] for own, of in zip(hidden, logits, strict=True))
-        return _Output(step, sum(counts), logits, hidden, began_s)
+        return _Output(step, time, logits, hidden)
 
     def _decode_rows(self, requests: Sequence[Request]) -> list[list[Row]]:
         """Return each request's last token, followed by the drafts for which the step and the KV cache have room."""
         rows = []
         taken = 0
+        self._draft_lengths.step_times = self._steps.queues.times(requests[0].pipelines).decode_step_s
         spare = self._account.spare(requests[0].sequence.layers)
         for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
             most = min(ROWS_MAX - taken - rest, draft_room(request, spare))
@@ -316,11 +309,10 @@ class Scheduler:
         if output.step.chunks:
             self._write(output, lambda request, at: request.prefilled(output.logits[at], output.hidden[at]))
         else:
-            lengths = self._draft_lengths
-            self._write(output, lambda request, at: request.decoded(output.logits[at], output.hidden[at], lengths))
+            self._write(output, lambda request, at: request.decoded(output.logits[at], output.hidden[at]))
 
     def _write(self, output: _Output, write: Callable[[Request, int], list[GenerationEvent]], passes: int = 1) -> None:
-        """Collect each request's events from ``write``, and queue them for delivery on the trio thread."""
+        """Collect each request's events from ``write``, queue them for the trio thread, and record the step's time."""
         events: list[tuple[EventQueue, list[GenerationEvent]]] = []
         for at, request in enumerate(output.step.requests):
             try:
@@ -336,15 +328,14 @@ class Scheduler:
                 events.append((request.events, found))
         if events:
             self._compute.job_loop.defer(_deliver, events)
-        step = output.step
-        first = step.requests[0]
-        if output.rows == 1 and not (step.chunks or first.route.is_spare or first.bypasses_group):
-            self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
+        time = output.time
+        ended_s = time.began_s + (perf_counter() - time.began_s) / passes
+        self._steps.queues.times(output.step.pipelines).add(time._replace(ended_s=ended_s))
 
     def _may_multi_step(self, output: _Output) -> bool:
         """Whether a GPU has just decoded exactly one token for every request, with no drafts."""
         step = output.step
-        if step.chunks or not output.rows == len(step.requests) == len(self._requests) or step.requests[0].pipelines:
+        if step.chunks or not output.time.rows == len(step.requests) == len(self._requests) or step.pipelines:
             return False
         return output.hidden[0] is None and self._backend.gpu_only
 
@@ -355,7 +346,7 @@ class Scheduler:
         samplers = [request.emitter.sampler for request in requests]
         chosen = [list[Choice]() for _ in requests]
         most = min(_MULTI_STEP_TOKENS_MAX, *(request.multi_step_max for request in requests))
-        last_s = output.began_s + MULTI_STEP_S - batch.computed_s
+        last_s = output.time.began_s + MULTI_STEP_S - batch.computed_s
 
         def choose(logits: Sequence[Tensor]) -> list[int]:
             tokens = []

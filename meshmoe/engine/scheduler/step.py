@@ -19,13 +19,11 @@ class ScheduledStep:
     Attributes:
         requests: The requests in the batch. All of them use the same pipelines and layers.
         chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
-        allowed: The token budget that the prefill step had.
         beside: Whether other requests decode during this prefill step.
     """
 
     requests: Sequence[Request]
     chunks: Sequence[int] = ()
-    allowed: int = 0
     beside: bool = False
 
     @property
@@ -69,11 +67,6 @@ class Worker:
     def prefills(self) -> bool:
         """Whether the current step is a prefill step."""
         return self.step is not None and bool(self.step.chunks)
-
-    @property
-    def decodes(self) -> bool:
-        """Whether the current step is a decode step."""
-        return self.step is not None and not self.step.chunks
 
     @property
     def computing(self) -> bool:

@@ -5,7 +5,7 @@ The drivers wait only for worker threads and invitations, which take no time her
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from types import SimpleNamespace
@@ -158,7 +158,7 @@ class _Engine:
         self.tokens_max = 0
         self.tokens_max_before = 0
         self.routes = RouteTable()
-        self.steps_s = deque[float]()
+        self.times = dict[object, object]()
 
     @property
     def peer_groups(self) -> set[str]:

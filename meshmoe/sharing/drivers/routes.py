@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 from statistics import fmean, median
+from time import perf_counter
 
 import trio
 
@@ -63,6 +64,8 @@ class PipelineRoutes:
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
+        self._measured_since_s = -math.inf
+        """Earlier steps ran with other routes, or while weights moved."""
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
         self._own_roomy = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
@@ -90,18 +93,17 @@ class PipelineRoutes:
         peers = observer.trusted_peers()
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
-        before = self.router.routes
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
         routes = await self.budget.run(self.router.update, mesh, held, groups)
-        self._apply(before, routes, self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
+        self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         is_alone = not groups and set(routes.decode) == {self._peers.node}
         if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:
             self._measure_paging(routes, own.miss_percent)
         self._measure_overhead(routes)
 
-    def _apply(self, before: Routes, routes: Routes, table: RouteTable) -> None:
-        if routes.decode != before.decode:
-            self._backend.steps_s.clear()
+    def _apply(self, table: RouteTable) -> None:
+        if table.usual != self._backend.routes.usual:
+            self._measured_since_s = perf_counter()
         self._backend.routes = table
         if not self._placement.is_moving:  # Meanwhile, the routes change with nearly every layer that arrives.
             self._log(table.usual, None if table.prefill is None else table.prefill.pipelines)
@@ -220,11 +222,11 @@ class PipelineRoutes:
 
         All time beyond the estimate for experts in memory counts as paging, so the result is an upper limit.
         """
-        steps_s = self._backend.steps_s
+        steps_s = self._single_tokens_s()
         if self._placement.is_moving:
-            steps_s.clear()
+            self._measured_since_s = perf_counter()
         elif len(steps_s) >= STEPS_MIN:
-            measured_s = fmean(steps_s.copy()) - (routes.token_s - routes.paging_s)
+            measured_s = fmean(steps_s) - (routes.token_s - routes.paging_s)
             percent = used_percent * measured_s / routes.paging_s
             self.is_disk_in_doubt = measured_s > 2 * routes.paging_s
             percent = min(MISS_PERCENT_MAX, max(1.0, percent))
@@ -233,11 +235,17 @@ class PipelineRoutes:
 
     def _measure_overhead(self, routes: Routes) -> None:
         """Update the overhead per node from the decode steps measured on the current route."""
-        steps_s = self._backend.steps_s
+        steps_s = self._single_tokens_s()
         nodes = len({self._peers.node, *routes.decode})
         if len(steps_s) >= STEPS_MIN:
-            self._overhead_s = max(0.0, median(steps_s.copy()) - routes.token_s) / nodes
+            self._overhead_s = max(0.0, median(steps_s) - routes.token_s) / nodes
         self.expected_s = routes.token_s + nodes * self._overhead_s
+
+    def _single_tokens_s(self) -> list[float]:
+        """Return the times of the latest decode steps of one row on the usual route, whichever its cut was."""
+        table = self._backend.routes
+        records = (self._backend.times.get(route) for route in (table.usual, *table.cuts))
+        return [step_s for times in filter(None, records) for step_s in times.single_tokens_s(self._measured_since_s)]
 
     def _pipelines(self, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
         return pipelines_of(self._peers.node, route)

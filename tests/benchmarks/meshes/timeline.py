@@ -82,6 +82,7 @@ def record(node, events, patch=setattr):
     from meshmoe.engine.backends.native.group import SharedPass
     from meshmoe.engine.backends.native.relay import Relay
     from meshmoe.engine.runtime.job import JobLoop
+    from meshmoe.engine.scheduler import follower
     from meshmoe.sharing.remote.direct import DirectCalls
 
     def timed(owner, method, name, describe):
@@ -97,7 +98,9 @@ def record(node, events, patch=setattr):
                 return original(*arguments)
             finally:
                 cpu_s = time.thread_time() - cpu_s
-                events.append(span(node, "compute thread", name, began_s, time.perf_counter(), cpu_s=cpu_s, **details()))
+                events.append(
+                    span(node, "compute thread", name, began_s, time.perf_counter(), cpu_s=cpu_s, **details())
+                )
 
         patch(owner, method, wrapper)
 
@@ -112,6 +115,7 @@ def record(node, events, patch=setattr):
 
     timed(NativeBatch, "_run", COMPUTING, lambda batch, begin, end: layers(batch.workspace, begin, end))
     timed(SharedPass, "run", COMPUTING, lambda _, __, workspace, begin, end, ___: layers(workspace, begin, end))
+    timed(follower, "compute_run", COMPUTING, lambda *_: dict)
     timed(Relay, "_serve_queued", COMPUTING, lambda _: dict)
     timed(JobLoop, "_idle", WAITING, idle)
     pass_on = DirectCalls._pass_on

@@ -20,7 +20,7 @@ from tests.engine.support import Scattered, complete, edge, edge_pool, subset, u
 
 def test_a_peers_call_is_served_within_a_chunk_of_prefill(monkeypatch):
     """The peer's call waits for a layer, not for the chunk: between its arrival and its answer no chunk can end."""
-    monkeypatch.setattr("meshmoe.engine.scheduler.chunking.ChunkRows.within", lambda *_: 256)
+    monkeypatch.setattr("meshmoe.engine.scheduler.step_plan.affordable_rows", lambda *_: 256)
 
     async def test(engine):
         rng = random.Random(2)

@@ -10,13 +10,17 @@ from hypothesis import strategies as st
 
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
 from meshmoe.engine.pipeline.plan import chunk_plan, chunk_work, decode_plan, efficient_rows, rows_within
-from meshmoe.engine.pipeline.times import MeasuredStages, PipelineTimes
+from meshmoe.engine.pipeline.times import RouteTimes, StepTime
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 
 
 def costs_of(*times_s, **fields):
     stages = tuple(Stage(f"n{at}", *own_s, 1) for at, own_s in enumerate(times_s))
     return PipelineCosts(stages, stages, **fields)
+
+
+def add_chunk(times, rows, peers_s, home_s=0.1):
+    times.add(StepTime(rows, home_s, peers_s=peers_s, position=0))
 
 
 STAGE = (0.01, 0.004)
@@ -111,26 +115,52 @@ def test_planning_anew_for_each_chunk_loses_little(knee, slower):
 def test_a_varying_speed_does_not_hide_the_fixed_part_of_a_step(seed):
     rng = Random(seed)
     true = Stage("peer", 0.12, 0.004)
-    times = MeasuredStages()
+    times = RouteTimes(PipelineCosts((), (true,)))
     for _ in range(200):
         rows = rng.randrange(96, 256)
-        times.add(rows, {"peer": true.time_s(rows) * rng.uniform(0.7, 1.4)})
-        (peer,) = times.correct([true])
+        add_chunk(times, rows, {"peer": true.time_s(rows) * rng.uniform(0.7, 1.4)})
+        (peer,) = times.costs.prefill
         assert 10 < peer.fixed_s / peer.row_s < 90
 
 
 def test_measured_times_replace_predicted_ones_and_ignore_a_stall():
     predicted = (Stage("peer", 0.001, 0.01, 6), Stage(None, 0.0, 1e-4))
-    times = MeasuredStages()
+    times = RouteTimes(PipelineCosts((), predicted))
     for rows in (64, 512, 128, 256, 512, 64):
-        times.add(rows, {"peer": 5.0 if rows == 128 else 0.085 + 0.002 * rows})
-    peer, link = times.correct(predicted)
+        add_chunk(times, rows, {"peer": 5.0 if rows == 128 else 0.085 + 0.002 * rows})
+    peer, link = times.costs.prefill
     assert (peer.fixed_s, peer.row_s) == pytest.approx((0.085, 0.002), rel=0.15)
     assert link == predicted[1]
     for _ in range(60):  # The node becomes slower, and all chunks have one size.
-        times.add(256, {"peer": 2 * (0.085 + 0.002 * 256)})
-        peer, _ = times.correct(predicted)
+        add_chunk(times, 256, {"peer": 2 * (0.085 + 0.002 * 256)})
+        peer, _ = times.costs.prefill
     assert peer.time_s(256) == pytest.approx(2 * (0.085 + 0.002 * 256))
+
+
+def test_chunks_that_overlap_in_a_pipeline_count_their_time_once():
+    times = RouteTimes()
+    assert times.prefill_token_s is None
+    for at in range(4):  # All begin at once, and one ends every second.
+        times.add(StepTime(100, 0.5, began_s=0.0, ended_s=2.0 + at, position=100 * at))
+    assert times.prefill_token_s == pytest.approx(0.01)
+
+
+def test_drafts_learn_the_cost_of_a_row_from_a_few_larger_steps():
+    times = RouteTimes()
+    for _ in range(30):
+        times.add(StepTime(4, 0.024))
+    assert times.decode_step_s() == pytest.approx((0.012, 0.003))
+    for rows in [8, 4] * 3:
+        times.add(StepTime(rows, 0.020, waited_s=0.001 * rows))
+    assert times.decode_step_s() == pytest.approx((0.020, 0.001), rel=0.15)
+
+
+def test_route_planning_sees_only_single_tokens_since_its_last_change():
+    times = RouteTimes()
+    step = StepTime(1, 0.1, began_s=5.0, ended_s=5.5)
+    for change in ({}, {"began_s": 1.0}, {"rows": 2}, {"position": 0}, {"bypasses_group": True}):
+        times.add(step._replace(**change))
+    assert times.single_tokens_s(4.0) == [0.5]
 
 
 def cut_at(layers, copy_s=1e-5):
@@ -167,16 +197,16 @@ def test_the_cut_changes_only_for_work_that_repays_it(present, work, copy_s, cho
 def test_a_cut_begins_with_the_latest_times(slower, present):
     cuts = {layers: cut_at(layers) for layers in (5, 6, 7)}
     work = [Work(0, 8000, 0)]
-    times = PipelineTimes()
+    times = RouteTimes(cuts[present].costs)
     peer, home = cuts[present].costs.prefill
     for _ in range(8):
-        times.prefilled(256, 256, {"peer": slower * peer.time_s(256), HOME: home.time_s(256)})
-    chosen = choose_cut(cuts, present, times.correct(cuts[present].costs), work)
+        add_chunk(times, 256, {"peer": slower * peer.time_s(256)}, home.time_s(256))
+    chosen = choose_cut(cuts, present, times.costs, work)
     predicted = cuts[chosen].costs
-    later = PipelineTimes()
-    later.prefilled(256, 256, {"peer": 9.0, HOME: 0.1})
-    later.take_over(times, cuts[present].costs, predicted)
-    carried = later.correct(predicted)
+    later = RouteTimes(predicted)
+    add_chunk(later, 256, {"peer": 9.0})
+    later.take_over(times)
+    carried = later.costs
     assert carried.prefill[0].time_s(256) == pytest.approx(slower * predicted.prefill[0].time_s(256))
     assert choose_cut(cuts, chosen, carried, work) == chosen
 
@@ -184,24 +214,24 @@ def test_a_cut_begins_with_the_latest_times(slower, present):
 def test_a_cut_keeps_its_own_times_if_the_previous_one_has_not_measured_its_nodes():
     two = costs_of(STAGE, STAGE)
     three = costs_of(STAGE, STAGE, STAGE)
-    measured = PipelineTimes()
-    measured.prefilled(256, 256, {"n0": 1.0, "n1": 1.0})
-    times = PipelineTimes()
-    times.prefilled(256, 256, {"n0": 1.0, "n1": 1.0, "n2": 8.0})
-    times.take_over(measured, two, three)
-    times.take_over(PipelineTimes(), three, three)
-    assert times.correct(three).prefill[2].time_s(256) == pytest.approx(8.0)
+    measured = RouteTimes(two)
+    add_chunk(measured, 256, {"n0": 1.0, "n1": 1.0})
+    times = RouteTimes(three)
+    add_chunk(times, 256, {"n0": 1.0, "n1": 1.0, "n2": 8.0})
+    times.take_over(measured)
+    times.take_over(RouteTimes(three))
+    assert times.costs.prefill[2].time_s(256) == pytest.approx(8.0)
 
 
 def test_a_cut_takes_over_the_fixed_part_that_earlier_chunks_have_shown():
     costs = costs_of(STAGE)
-    before = PipelineTimes()
+    before = RouteTimes(costs)
     for rows in [64, 512] * 12 + [256] * 24:
-        before.prefilled(rows, rows, {"n0": 1 + 0.004 * rows})
-        before.correct(costs)
-    times = PipelineTimes()
-    times.take_over(before, costs, costs)
-    assert times.correct(costs).prefill[0].fixed_s == pytest.approx(1.0, rel=0.15)
+        add_chunk(before, rows, {"n0": 1 + 0.004 * rows})
+        assert before.costs.prefill
+    times = RouteTimes(costs)
+    times.take_over(before)
+    assert times.costs.prefill[0].fixed_s == pytest.approx(1.0, rel=0.15)
 
 
 def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():

@@ -11,8 +11,7 @@ import trio
 
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.engine.scheduler import step_planner
-from meshmoe.engine.scheduler.chunking import CHUNK_ALONE_S, ChunkRows
+from meshmoe.engine.scheduler import step_plan
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
@@ -47,7 +46,7 @@ class Steps:
         self.wants_long_prompts = False
         self.chunks: list[tuple[int, bool]] = []
         self.seconds: set[tuple[bool, float]] = set()
-        forward, within = Scheduler._forward, ChunkRows.within
+        forward, within = Scheduler._forward, step_plan.affordable_rows
 
         def counted(which, batch, step):
             if not self.most:
@@ -64,12 +63,12 @@ class Steps:
             finally:
                 self.under_way -= 1
 
-        def asked(chunk_rows, seconds, beside):
+        def asked(backend, times, seconds, beside):
             self.seconds.add((beside, seconds))
-            return within(chunk_rows, seconds, beside)
+            return within(backend, times, seconds, beside)
 
         monkeypatch.setattr(Scheduler, "_forward", counted)
-        monkeypatch.setattr(ChunkRows, "within", asked)
+        monkeypatch.setattr(step_plan, "affordable_rows", asked)
 
 
 async def write_and_read(engine, steps):
@@ -120,7 +119,7 @@ def test_prompts_are_read_beside_steps_that_write_one_at_a_time(monkeypatch, exp
     beside = [rows for rows, writing in steps.chunks if writing]
     assert sum(beside) > 100, "prompts were read beside writers"
     assert beside[0] < 20, "the first piece, of unknown cost, is short"
-    assert CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
+    assert step_plan.CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
 
 
 @pytest.mark.slow
@@ -138,7 +137,7 @@ def test_where_steps_wait_for_peers_another_goes_on_meanwhile(monkeypatch, expec
 
     steps = Steps(monkeypatch)
     assert trio.run(main) == expected
-    assert 1 < steps.most <= step_planner.WORKERS
+    assert 1 < steps.most <= step_plan.WORKERS
 
 
 def test_a_step_that_is_stuck_does_not_keep_others_from_writing():

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from meshmoe.engine.generation import SamplingParams
+from meshmoe.engine.pipeline.times import RouteTimes, StepTime
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.scheduler import drafter as drafter_module
 from meshmoe.engine.scheduler.drafter import MODEL_REQUESTS_MAX, Drafter
@@ -55,10 +56,13 @@ def drafter_of(model=None, mtp=None, lengths=None):
 def speedup(clock, drafter, lengths, beside=0, tokens=1000):
     """Generate `TEXT`, and return the throughput relative to that without drafts."""
     length, others, clock.now_s = 1, 0, 0.0
+    times = RouteTimes()
+    lengths.step_times = times.decode_step_s
     while length < tokens:
         found, _ = drafter.draft(TEXT[:length], lengths, beside, 16)
         rows = beside + 1 + len(found)
-        lengths.took(rows, STEP_S + rows * ROW_S)
+        times.add(StepTime(rows, STEP_S + rows * ROW_S))
+        lengths.advance(STEP_S + rows * ROW_S)
         clock.now_s += STEP_S + rows * ROW_S
         length += 1 + common_length(found, TEXT[length : length + 16])
         others += beside

@@ -13,7 +13,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.kvcache.blocks import LASTING_TOKENS, SNAPSHOT_TOKENS, NoBlocksError
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.engine.scheduler.chunking import ChunkRows
+from meshmoe.engine.scheduler import step_plan
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.speculative import OFF, parse_draft_mode
@@ -219,7 +219,7 @@ def test_requests_whose_shared_steps_keep_failing_go_on_alone(model, monkeypatch
             await complete(engine, prefix, max_tokens=1)
             with monkeypatch.context() as patch:
                 # Both prompts fit in one step, however long the prefix has taken.
-                patch.setattr(ChunkRows, "within", lambda times, *_: times.rows_max)
+                patch.setattr(step_plan, "affordable_rows", lambda backend, *_: backend.rows_max)
                 patch.setattr(StepPlanner, "next_step", schedule_both)
                 patch.setattr(Scheduler, "_forward", fail_when_shared)
                 async with trio.open_nursery() as nursery:

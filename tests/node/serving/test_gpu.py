@@ -19,7 +19,7 @@ from meshmoe.engine.backends.native.offload.gpu_layers import GpuLayers
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.engine.scheduler import chunking
+from meshmoe.engine.scheduler import step_plan
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -173,9 +173,9 @@ def test_only_offloaded_experts_allow_a_chunk_more_time(offloads, tmp_path, monk
     """The limits are extreme, so that the machine's speed decides nothing."""
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     prompt = tuple(range(3, 153))
-    monkeypatch.setattr(chunking, "CHUNK_LAYER_S", 1e-9)
-    monkeypatch.setattr(chunking, "_CHUNK_OFFLOADING_S", 1e9)
-    monkeypatch.setattr(chunking, "routers_size", lambda backend, request: None)
+    monkeypatch.setattr(step_plan, "CHUNK_LAYER_S", 1e-9)
+    monkeypatch.setattr(step_plan, "_CHUNK_OFFLOADING_S", 1e9)
+    monkeypatch.setattr(step_plan, "_rows_alone", lambda *_: None)
     if offloads:
         monkeypatch.setattr(GpuLayers, "_expert_room_bytes", lambda _: 0)
     passes = []

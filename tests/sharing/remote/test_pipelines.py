@@ -14,7 +14,7 @@ import trio
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.families import FAMILIES
-from meshmoe.engine.pipeline.times import PipelineTimes
+from meshmoe.engine.pipeline.times import RouteTimes
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -104,7 +104,7 @@ def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
 @pytest.mark.slow
 def test_every_decode_step_shows_the_time_of_each_stage(tmp_path, model, monkeypatch):
     samples = []
-    monkeypatch.setattr(PipelineTimes, "decoded", lambda _, rows, times_s: samples.append(times_s))
+    monkeypatch.setattr(RouteTimes, "add", lambda _, step: step.position is None and samples.append(step.peers_s))
 
     async def case(asker, holder, layers):
         await written(asker, PROMPT, GREEDY)

@@ -65,6 +65,7 @@ class Machine:
         calls_max: The most calls of peers that it accepts at once.
         row_share: The time that one more row adds to a layer, as a fraction of ``layer_s``.
         head_s: The virtual time of the output head, however many rows need it.
+        jitter: The share by which its speed varies either way, from one run of layers to the next.
     """
 
     name: NodeId
@@ -77,6 +78,7 @@ class Machine:
     calls_max: int = 256
     row_share: float = 0.05
     head_s: float = 0.0
+    jitter: float = 0.0
 
 
 class Mesh:
@@ -359,16 +361,18 @@ class _TimedExperts(ResidentExperts):
         return self._run_timed(workspace, begin, end)
 
     def _run_timed(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
-        at = self._run_layers(workspace, begin, end)
-        if at == len(self.native.layers) and self._node.machine.head_s and _rows_of(workspace)["wants_logits"].any():
-            self._thread.spend(self._node.machine.head_s)
+        machine = self._node.machine
+        slowness = 1 + machine.jitter * self._mesh.rng.uniform(-1, 1) if machine.jitter else 1.0
+        at = self._run_layers(workspace, begin, end, slowness)
+        if at == len(self.native.layers) and machine.head_s and _rows_of(workspace)["wants_logits"].any():
+            self._thread.spend(slowness * machine.head_s)
         return at
 
-    def _run_layers(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+    def _run_layers(self, workspace: WorkspaceTable, begin: int, end: int, slowness: float) -> int:
         machine = self._node.machine
         at = begin
         while at < end:
-            self._thread.spend(machine.layer_s * (1 + machine.row_share * workspace.count))
+            self._thread.spend(slowness * machine.layer_s * (1 + machine.row_share * workspace.count))
             self.pages.add_pass(range(at, at + 1))
             at = super().run(workspace, at, at + 1)
             if at < 0 or at == end or self._node.engine.compute.job_loop.stop_flag.is_set:

@@ -219,9 +219,8 @@ def test_no_text_depends_on_it(directory, mode):
 def test_whether_it_pays_is_measured():
     lengths = DraftLengths()
     assert lengths.promise(MTP, 0, 4)[1] > 0, "it is tried"
+    lengths.step_times = lambda: (0.070, 0.030)
     for _ in range(40):
-        lengths.took(1, 0.100)
-        lengths.took(2, 0.130)
         lengths.guessed(1, 0.010)
         lengths.checked(MTP, 1, 1)
     gain, length = lengths.promise(MTP, 0, 4)

@@ -270,7 +270,7 @@ def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):
 @pytest.mark.slow
 def test_queued_requests_reuse_a_common_prefix_that_the_first_one_prefills(tmp_path, model, monkeypatch):
     monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.WORTH_S", 0.0)
-    monkeypatch.setattr("meshmoe.engine.scheduler.chunking.ChunkRows.within", lambda *_: BLOCK_TOKENS)
+    monkeypatch.setattr("meshmoe.engine.scheduler.step_plan.affordable_rows", lambda *_: BLOCK_TOKENS)
 
     async def case(mesh, a, b):
         async def one(prompt, shared):
