@@ -413,7 +413,7 @@ class Engine:
         """Return the work that this node's requests give to each node. ``home`` is this node's name."""
         loads = dict[NodeId, RouteLoad]()
         for request in self._running:
-            route = request.pipelines if request.running else request.route.decode.pipelines
+            route = request.pipelines if request.running else request.route.destination.pipelines
             nodes = {NodeId(layers.node) for layers in chain(*route, request.followers)}
             if not self.backend.is_remote(route):
                 nodes.add(home)

@@ -361,8 +361,8 @@ def add_needs(
 def _request_routes(record: RouteRecord) -> RequestRoutes:
     routes = [
         RouteStatus(
-            ranges=[(one.node, one.begin, one.end) for pipeline in choice.now.pipelines for one in pipeline],
-            followers=sorted({one.node for one in choice.now.followers}),
+            ranges=[(one.node, one.begin, one.end) for pipeline in choice.pipelines for one in pipeline],
+            followers=sorted({one.node for one in choice.followers}),
             reason=choice.reason.value,
         )
         for choice in record.choices

@@ -539,7 +539,7 @@ class Backend(ABC):
 
     Any thread may read an attribute, but each has one writer:
 
-    - The compute thread changes ``blocks``, ``draft_lengths``, the drafters' state and a native backend's
+    - The compute thread changes ``blocks``, ``cut``, ``draft_lengths``, the drafters' state and a native backend's
       ``residents``. It also adds to ``times``, and to ``routing``, which placement empties.
     - The trio thread assigns the ``remote`` attributes, ``relay``, ``direct`` and ``on_wait`` before the first request.
       It assigns ``mtp``, ``draft_warning``, ``peer_groups`` and a native backend's ``group`` at any time.
@@ -563,6 +563,7 @@ class Backend(ABC):
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
         routes: What route planning has found.
+        cut: The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do.
         health: The record of failed routes. Any thread may add to it.
         tokens_max_before: The context of the whole mesh; see `meshmoe.sharing.drivers.context`.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
@@ -601,6 +602,7 @@ class Backend(ABC):
         self.direct: DirectCaller | None = None
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.routes = RouteTable()
+        self.cut: Route | None = None
         self.health = RouteHealth()
         self.tokens_max_before = 0
         self.pauses = 1

@@ -1,15 +1,15 @@
 """Chooses a request's route among the candidates of `meshmoe.engine.routing.table`. No I/O, and no clock.
 
-`choose` is called at admission, after prefill, after a failure, and whenever its inputs change. It decides in order:
+`choose` is called at admission, after prefill, after a failure, and whenever its inputs change. A request has a
+*current* route, and at most one *target* to which it will move.
 
-1. **The queue.** Every offered route is a candidate, and the usual one has no privilege. Among the *sound* ones, which
-   have not failed and which the request can use whole, it takes the one on which it would end first
-   (`meshmoe.mesh.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
-2. **The decode route.** That is the queue's route, or for the usual one the cut that the load calls for
-   (`meshmoe.engine.pipeline.cuts`). If no candidate is sound, it is what remains of the least impaired one. This node
-   computes the other layers, with remote calls for missing experts. If that lacks the KV cache for the request, it is
-   the fastest roomy route that has it.
-3. **The route for now.** That is the decode route, except for a long prompt, and after a failure.
+Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each roomy one. The
+usual route has no privilege, and its row has the cut that the load calls for (`meshmoe.engine.pipeline.cuts`). Among
+rows of equal capacity and condition, the best is that on which the request would end first
+(`meshmoe.mesh.placement.balance`).
+
+The destination is its current route, unless its KV cache is elsewhere, or it begins elsewhere: on the route for long
+prompts, or from a standby copy. The destination is then its target.
 
 `splits_group` decides for all requests together whether this node's followers serve as separate copies.
 """
@@ -17,9 +17,9 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
@@ -27,7 +27,7 @@ from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.placement.balance import Balancer, RouteChoice, RouteLoad, RouteOffer
+from meshmoe.mesh.placement.balance import Balancer, RouteLoad, RouteOffer
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.transport.messages import LayerRange
 
@@ -63,29 +63,56 @@ class Stages(NamedTuple):
     followers: tuple[LayerRange, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Choice:
-    """A request's route. The default is a lone node's.
+class AssignedRoute(NamedTuple):
+    """A route, as one request uses it. The default is a lone node's.
 
     Attributes:
-        reason: Why it has that route.
-        now: Where it should run now.
-        decode: Where it will decode. That differs for `Reason.LONG_PROMPT` and `Reason.STANDBY`.
-        queue: The offered route to whose load it counts once it runs there.
-        is_spare: Whether that is not the usual route.
+        reason: Why the request has it.
+        pipelines: The layer ranges that peers compute.
+        followers: The followers of the groups on it.
+        queue: The offered route to whose load the request counts while it runs there.
         bypasses_group: Whether this node computes its layers without its group.
-        cached_tokens: How much of its prompt the queue had been given before.
         saved_s: For `Reason.LONG_PROMPT`, the time that the route saves.
     """
 
     reason: Reason = Reason.USUAL
-    now: Stages = field(default_factory=Stages)
-    decode: Stages = field(default_factory=Stages)
+    pipelines: Route = ()
+    followers: tuple[LayerRange, ...] = ()
     queue: Route = ()
-    is_spare: bool = False
     bypasses_group: bool = False
-    cached_tokens: int = 0
     saved_s: float = 0.0
+
+    @property
+    def stages(self) -> Stages:
+        """The peers that compute the request."""
+        return Stages(self.pipelines, self.followers)
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """A request's routes.
+
+    Attributes:
+        current: Where it runs, or will start.
+        target: Where it will continue; None if it stays.
+        is_leaving: Whether it moves there as soon as it can. Otherwise it first prefills on the current route.
+        cached_tokens: How much of its prompt its destination had been given before.
+    """
+
+    current: AssignedRoute = field(default_factory=AssignedRoute)
+    target: AssignedRoute | None = None
+    is_leaving: bool = False
+    cached_tokens: int = 0
+
+    @property
+    def destination(self) -> AssignedRoute:
+        """The target, or else the current route."""
+        return self.target or self.current
+
+    @property
+    def wanted(self) -> AssignedRoute:
+        """The route on which its next step should run."""
+        return self.destination if self.is_leaving else self.current
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +124,7 @@ class History:
         digests: Those of its full blocks. Only the choice of a queue needs them.
         computed_tokens: The tokens that it need not prefill. Without ``before``, it has run in this node's group, and
             so has them on every route.
-        running_on: The pipelines that have its KV cache; None until it has completed a step there.
+        running_on: Its current route, if that has any of its KV cache.
         is_decoding: Whether its prompt is prefilled.
         cached_tokens: The length of its prefix on the routes that have been asked for it.
         failures: Its pipeline failures since its last token.
@@ -108,7 +135,7 @@ class History:
     before: Choice | None = None
     digests: Sequence[bytes] = ()
     computed_tokens: int = 0
-    running_on: Route | None = None
+    running_on: AssignedRoute | None = None
     is_decoding: bool = False
     cached_tokens: Mapping[Route, int] = field(default_factory=dict)
     failures: int = 0
@@ -144,122 +171,145 @@ class Loads:
         return sorted([now, now if self.planned is None else self.planned.get(route, RouteLoad())])
 
 
-class _Candidate(NamedTuple):
-    """What a request could make of an offered route.
+class _Capacity(IntEnum):
+    """How long the KV caches of a route can hold a request, the best first."""
+
+    LASTING = auto()
+    NEARLY_FULL = auto()
+    TOO_SMALL = auto()
+
+
+class _Condition(IntEnum):
+    """What a request gets of a route, the best first. Only an intact route has a known speed."""
+
+    INTACT = auto()
+    IMPAIRED = auto()
+    """It has failed lately, or this node computes some of its layers instead, with remote calls for missing experts."""
+    ROOMY = auto()
+    """It is intact, but serves only requests for which the offered routes lack the capacity."""
+
+
+class _Row(NamedTuple):
+    """A candidate for a request's destination.
 
     Attributes:
-        queue: That route.
+        capacity: Its capacity for the request.
+        condition: Its condition.
+        cost_s: When the request would end there. It is 0 unless the row `is_sound`.
+        is_spare: Whether its queue is not the usual route.
+        queue: The offered route to whose load the request would count.
         pipelines: Those of its pipelines that work, and that the request can use.
         has_failed: Whether the route or one of its nodes is avoided.
-        is_sound: Whether the request can use all of it, for a while at least.
+        cached_tokens: The tokens that the request need not prefill there.
     """
 
+    capacity: _Capacity
+    condition: _Condition
+    cost_s: float
+    is_spare: bool
     queue: Route
     pipelines: Route
     has_failed: bool
-    is_sound: bool
+    cached_tokens: int
+
+    def rank(self) -> tuple[_Capacity, _Condition, float, bool]:
+        """Return what orders the rows, the best first. Among equal ones, the first is the best."""
+        return self.capacity, self.condition, self.cost_s, self.is_spare
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether the request can use all of an offered route, for a while at least."""
+        return self.capacity is _Capacity.LASTING and self.condition is _Condition.INTACT
 
 
 def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> Choice:
-    """Choose a request's route, as the module's docstring describes."""
-    offers = table.offered(bypasses_group=loads.is_split)
-    candidates = {route: _candidate(route, needs, history, avoided) for route in offers or [table.usual]}
-    sound = [route for route, candidate in candidates.items() if candidate.is_sound]
-    cached_tokens = history.computed_tokens if history.before is None else history.before.cached_tokens
-    if not sound:
-        queue = _least_impaired(candidates.values(), table.usual, needs)
-    elif len(candidates) == 1:
-        queue = table.usual
-    else:
-        usable = _with_heads({route: offers[route] for route in sound}, table, loads)
-        queue, cached_tokens = _soonest(usable, table, needs, history, loads)
-    is_spare = queue != table.usual
-    bypasses_group = loads.is_split or loads.lends_followers
-    chosen = candidates[queue] if sound else _with_room(candidates[queue], table, needs, history, avoided)
-    reason = _reason(chosen, candidates[table.usual])
-    if reason is Reason.USUAL and loads.cut is not None and _candidate(loads.cut, needs, history, avoided).is_sound:
-        reason = Reason.CUT
-        chosen = chosen._replace(pipelines=loads.cut)
-    pipelines = chosen.pipelines
-    if loads.is_split and reason in (Reason.USUAL, Reason.SPARE):
-        reason = Reason.SPLIT
-    decode = Stages(pipelines, needs.followers_on(pipelines, bypasses_group=bypasses_group))
-    now = decode
-    saved_s = _prefill_saved_s(table, chosen, needs, history, loads, avoided)
-    running_on = history.running_on
+    """Choose a request's routes, as the module's docstring describes."""
+    rows = _rows(table, needs, history, loads, avoided)
+    best = min(rows, key=_Row.rank)
+    usual = next(row for row in rows if not row.is_spare)
+
+    def assigned(reason: Reason, pipelines: Route, *, bypasses_group: bool = False) -> AssignedRoute:
+        bypasses_group = bypasses_group or loads.is_split or loads.lends_followers
+        followers = needs.followers_on(pipelines, bypasses_group=bypasses_group)
+        return AssignedRoute(reason, pipelines, followers, best.queue, bypasses_group)
+
+    destination = assigned(_reason(best, usual, loads), best.pipelines)
     if history.has_standby and needs.has_room(()):
-        reason = Reason.STANDBY
-        now = Stages()
-    elif saved_s is not None and table.prefill is not None:
-        reason = Reason.LONG_PROMPT
-        bypasses_group = bypasses_group or table.prefill_bypasses_group
-        pipelines = table.prefill.pipelines
-        now = Stages(pipelines, needs.followers_on(pipelines, bypasses_group=bypasses_group))
-    elif running_on is not None and running_on != pipelines and pipelines in avoided.routes:
-        reason = Reason.FAILED
-        now = Stages(running_on, needs.followers_on(running_on, bypasses_group=bypasses_group))
-    return Choice(reason, now, decode, queue, is_spare, bypasses_group, cached_tokens, saved_s or 0.0)
+        start = assigned(Reason.STANDBY, ())._replace(followers=())
+    elif table.prefill and (saved_s := _prefill_saved_s(table, best, needs, history, loads, avoided)):
+        start = assigned(Reason.LONG_PROMPT, table.prefill.pipelines, bypasses_group=table.prefill_bypasses_group)
+        start = start._replace(saved_s=saved_s)
+    else:
+        start = destination
+    running_on = history.running_on
+    if running_on is None or running_on.pipelines == start.pipelines:
+        return Choice(start, None if start is destination else destination, cached_tokens=best.cached_tokens)
+    if running_on.pipelines in table.offered(bypasses_group=loads.is_split):
+        running_on = running_on._replace(queue=running_on.pipelines)
+    return Choice(running_on, start, is_leaving=True, cached_tokens=best.cached_tokens)
 
 
-def _candidate(route: Route, needs: Needs, history: History, avoided: Avoided) -> _Candidate:
-    working = () if history.failures > _PIPELINE_FAILURES_MAX else _working(route, avoided)
-    has_failed = working != route or route in avoided.routes
-    return _Candidate(route, needs.usable_part(working), has_failed, not has_failed and needs.can_take(route))
+def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> list[_Row]:
+    """Return the table of candidates: the offered routes, and then the roomy ones, the fastest first."""
+    offers = table.offered(bypasses_group=loads.is_split)
+    cached_tokens = history.computed_tokens if history.before is None else history.before.cached_tokens
+
+    def row(queue: Route, route: Route) -> _Row:
+        working = () if history.failures > _PIPELINE_FAILURES_MAX else _working(route, avoided)
+        has_failed = working != route or route in avoided.routes
+        pipelines = needs.usable_part(working)
+        if history.running_on is not None and pipelines in avoided.routes:  # No running request moves there.
+            pipelines = history.running_on.pipelines
+        condition = _Condition.IMPAIRED if has_failed or pipelines != route else _Condition.INTACT
+        is_spare = queue != table.usual
+        return _Row(_capacity(pipelines, needs), condition, 0.0, is_spare, queue, pipelines, has_failed, cached_tokens)
+
+    rows = {route: row(route, route) for route in offers or [table.usual]}
+    if loads.cut is not None and (cut := row(table.usual, loads.cut)).is_sound:
+        rows[table.usual] = cut
+    sound = {route: offer for route, offer in offers.items() if rows[route].is_sound}
+    if sound and len(offers) > 1:
+        for route, (cost_s, cached) in _costs(_with_heads(sound, table, loads), table, needs, history, loads).items():
+            rows[route] = rows[route]._replace(cost_s=cost_s, cached_tokens=cached)
+    roomy = [row(table.usual, route) for route in table.roomy]
+    intact = (one._replace(condition=_Condition.ROOMY) for one in roomy if one.condition is _Condition.INTACT)
+    return [*rows.values(), *intact]
 
 
-def _least_impaired(candidates: Iterable[_Candidate], usual: Route, needs: Needs) -> Route:
-    """Return the queue for a request that has no sound route. No speed is known for what remains of a route."""
-
-    def impairment(one: _Candidate) -> tuple[bool, bool, bool]:
-        is_intact = not one.has_failed and one.pipelines == one.queue
-        return not needs.has_room(one.pipelines), not is_intact, one.queue != usual
-
-    return min(candidates, key=impairment).queue
+def _capacity(pipelines: Route, needs: Needs) -> _Capacity:
+    if needs.can_take(pipelines):
+        return _Capacity.LASTING
+    return _Capacity.NEARLY_FULL if needs.has_room(pipelines) else _Capacity.TOO_SMALL
 
 
-def _with_room(chosen: _Candidate, table: RouteTable, needs: Needs, history: History, avoided: Avoided) -> _Candidate:
-    """Give a request that outgrows what remains of its queue's route the pipelines of a roomy route, if one works."""
-    if needs.can_take(chosen.pipelines):
-        return chosen
-    roomy = (_candidate(route, needs, history, avoided) for route in table.roomy)
-    intact = [one for one in roomy if not one.has_failed and one.pipelines == one.queue]
-    routes = [one.queue for one in intact if one.is_sound]
-    if not routes and not needs.has_room(chosen.pipelines):
-        routes = [one.queue for one in intact if needs.has_room(one.queue)]
-    return chosen._replace(pipelines=routes[0]) if routes else chosen
-
-
-def _soonest(
+def _costs(
     offers: Mapping[Route, RouteOffer], table: RouteTable, needs: Needs, history: History, loads: Loads
-) -> RouteChoice[Route]:
-    """Return the sound route on which a request would end first, and the tokens that it need not prefill there."""
+) -> dict[Route, tuple[float, int]]:
+    """Return when a request would end on each sound route, and the tokens that it need not prefill there."""
     before = history.before
     # A response that has outlasted the usual length is expected to go on for as long again.
     response_tokens = min(needs.response_tokens_max, max(table.response_tokens, history.generated_tokens))
     prompt_tokens = 0 if history.is_decoding else needs.tokens - history.computed_tokens
     if before is None:
-        route, cached = loads.prefixes.choose(offers, loads.queues, history.digests, prompt_tokens, response_tokens)
-        return RouteChoice(route, history.computed_tokens + cached)
+        times_s = loads.prefixes.times_s(offers, loads.queues, history.digests, prompt_tokens, response_tokens)
+        ways = sorted(times_s, key=times_s.__getitem__, reverse=True)  # A route's best way replaces its others.
+        return {way.route: (times_s[way], history.computed_tokens + way.cached_tokens) for way in ways}
 
-    def moved_s(route: Route) -> float:
-        """A response goes on while its KV cache is copied, but a prompt that has not begun waits for that."""
+    def cost_s(route: Route) -> float:
         speed = offers[route].speed
+        own, there = loads.bounds(route)  # Moves under way may fail, so they count only against a further one.
+        if route == before.destination.queue:
+            # Other nodes' work is no reason to leave: they would all leave together, and then all return. Nor are the
+            # prompts of its own queue, which may be behind it or end at once. Until they are prefilled, nobody knows
+            # how many responses it will share its steps with.
+            beside = max(0.0, own.requests - 1) if history.is_decoding and not own.prompt_tokens else 0
+            return _MOVED_SHARE_MAX * RouteOffer(speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
+        # A response goes on while its KV cache is copied, but a prompt that has not begun waits for that.
         moved_tokens = 0 if history.is_decoding else history.computed_tokens
         copy_s = moved_tokens * min(speed.copy_s, speed.prefill_s)
-        _, there = loads.bounds(route)  # Moves under way may fail, so they count only against a further one.
-        return copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
+        return SETTINGS.route_change_s + copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
 
-    best = min((route for route in offers if route != before.queue), key=moved_s, default=before.queue)
-    if best != before.queue and before.queue in offers:
-        # Other nodes' work is no reason to leave: they would all leave together, and then all return. Nor are the
-        # prompts of its own queue, which may be behind it or end at once. Until they are prefilled, nobody knows how
-        # many responses it will share its steps with.
-        own, _ = loads.bounds(before.queue)
-        beside = max(0.0, own.requests - 1) if history.is_decoding and not own.prompt_tokens else 0
-        staying_s = RouteOffer(offers[before.queue].speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
-        if moved_s(best) + SETTINGS.route_change_s >= _MOVED_SHARE_MAX * staying_s:
-            best = before.queue
-    return RouteChoice(best, before.cached_tokens)
+    return {route: (cost_s(route), before.cached_tokens) for route in offers}
 
 
 def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads) -> dict[Route, RouteOffer]:
@@ -273,13 +323,17 @@ def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads
     return offers | {(): RouteOffer(speed._replace(token_s=speed.token_s + heads * table.head_s), others)}
 
 
-def _reason(chosen: _Candidate, usual: _Candidate) -> Reason:
-    """Return why a request has its decode route."""
-    if chosen is usual and chosen.pipelines == chosen.queue:
-        return Reason.USUAL
+def _reason(best: _Row, usual: _Row, loads: Loads) -> Reason:
+    """Return why a request has its destination."""
+    if best is usual and best.pipelines == loads.cut:
+        return Reason.CUT
+    if best is usual and best.pipelines == best.queue:
+        return Reason.SPLIT if loads.is_split else Reason.USUAL
     if usual.has_failed:
         return Reason.FAILED
-    return Reason.SPARE if usual.is_sound else Reason.UNFIT
+    if not usual.is_sound:
+        return Reason.UNFIT
+    return Reason.SPLIT if loads.is_split else Reason.SPARE
 
 
 def _working(route: Route, avoided: Avoided) -> Route:
@@ -288,7 +342,7 @@ def _working(route: Route, avoided: Avoided) -> Route:
 
 
 def _prefill_saved_s(
-    table: RouteTable, chosen: _Candidate, needs: Needs, history: History, loads: Loads, avoided: Avoided
+    table: RouteTable, chosen: _Row, needs: Needs, history: History, loads: Loads, avoided: Avoided
 ) -> float | None:
     """Return the time that a request saves on the route for long prompts, or None if it should not be there."""
     route = table.prefill
@@ -299,7 +353,7 @@ def _prefill_saved_s(
         return None
     before = history.before
     if history.running_on is not None:  # A prompt that has begun stays where it is.
-        return before.saved_s if before is not None and before.reason is Reason.LONG_PROMPT else None
+        return before.wanted.saved_s if before is not None else None
     # A prompt that has begun there leaves no node free, so this one follows it unless that would waste their time.
     follows = loads.has_long_prompt and _keeps_up(route, table.width, needs.tokens)
     is_spread = any(queue != chosen.queue for queue in loads.queues)
@@ -322,7 +376,7 @@ def _keeps_up(route: PrefillRoute, width: int, tokens: int) -> bool:
 
 def _is_group_busy(table: RouteTable, history: History, loads: Loads) -> bool:
     """Return whether other requests use the usual route. A group waits for any member that computes something else."""
-    counts_itself = history.before is not None and history.before.queue == table.usual
+    counts_itself = history.before is not None and history.before.destination.queue == table.usual
     own = loads.queues.get(table.usual, RouteLoad()).requests - counts_itself
     offer = table.offers.get(table.usual)
     return own > 0 or (offer is not None and offer.others.requests > 0)

@@ -97,7 +97,7 @@ class BlockAccount:
         """Start a request from its cached prefix if rule 1 allows it, and return whether it is running."""
         older, younger = self._running_beside(request)
         routes = {one: one.pipelines for one in older}
-        grounds = _Grounds(routes, request.route.now, request.transfer.fetched, self._peer_budgets())
+        grounds = _Grounds(routes, request.route.wanted.stages, request.transfer.fetched, self._peer_budgets())
         if self._refused.get(request) == grounds:
             return False
         self._refused.pop(request, None)

@@ -5,8 +5,8 @@
 - When the route changes, the new nodes fetch the request's blocks while it keeps running on the old route. It then
   switches, and recomputes only the tokens after the last full block or snapshot. A follower that has joined a
   group on the route, or has lost the request's KV cache, is filled in the same way.
-- A long prompt takes a route of its own only if that saves more than copying its cached prefix takes. So the decode
-  route is asked for the prefix first, and the route is chosen again after each answer.
+- A long prompt takes a route of its own only if that saves more than copying its cached prefix takes. So its
+  destination is asked for the prefix first, and the route is chosen again after each answer.
 - A long request is copied to standby nodes in the background. If its pipeline fails before that, only the lost layers
   are recomputed (`meshmoe.engine.scheduler.repair`).
 """
@@ -118,9 +118,9 @@ class KvTransfers:
             self.queues.reroute(request)
         if remote is None or state.phase is Phase.FETCHED:
             return True
-        wanted = request.wanted(request.route.decode)
+        wanted = request.wanted(request.route.destination.stages)
         token_s = self.token_s_on(wanted.pipelines)
-        may_gain = request.route.reason is Reason.LONG_PROMPT or remote.is_worth_asking(wanted, token_s)
+        may_gain = request.route.wanted.reason is Reason.LONG_PROMPT or remote.is_worth_asking(wanted, token_s)
         if not may_gain and request.needs.has_room(wanted.pipelines):
             return True
         self._fetch(state, wanted)
@@ -137,8 +137,8 @@ class KvTransfers:
         self.queues.review()
         self.queues.reroute(request)
         self._wake()
-        for stages in (request.route.decode, request.route.now):
-            wanted = request.wanted(stages)
+        for route in (request.route.destination, request.route.wanted):
+            wanted = request.wanted(route.stages)
             if wanted.pipelines not in state.gathered:
                 self._fetch(state, wanted)
                 return
@@ -194,7 +194,7 @@ class KvTransfers:
         state.has_standby = has_standby
         self.queues.review()
         self.queues.reroute(request)
-        if request.route.reason is Reason.STANDBY:
+        if request.route.wanted.reason is Reason.STANDBY:
             # The request continues here at once, and moves to the next route while it runs.
             wanted = request.wanted()
             state.found(wanted, len(wanted.prefix.digests))
@@ -229,10 +229,10 @@ class KvTransfers:
             wanted = await _with_room(request, wanted)
         route = request.route
         token_s = self.token_s_on(wanted.pipelines)
-        usual = request.transfer.gathered.get(route.decode.pipelines)
-        if route.reason is Reason.LONG_PROMPT and usual is not None:
+        usual = request.transfer.gathered.get(route.destination.pipelines)
+        if route.wanted.reason is Reason.LONG_PROMPT and usual is not None:
             # Copying the cached prefix there must not take longer than the route saves.
-            token_s = min(token_s, route.saved_s / max(1, len(usual.prefix.digests) * BLOCK_TOKENS))
+            token_s = min(token_s, route.wanted.saved_s / max(1, len(usual.prefix.digests) * BLOCK_TOKENS))
         blocks = await remote.gather(wanted, token_s)
         here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
         if (here - blocks) * BLOCK_TOKENS > TAIL_TOKENS:  # Leaving a follower out beats recomputing.
@@ -253,16 +253,17 @@ class KvTransfers:
             if context is None or state.repair is not None or state.phase is Phase.MOVING:
                 continue
             route = request.route
-            is_brief = route.reason is Reason.LONG_PROMPT and self._backend.routes.prefill_decodes_slowly
+            is_long_prompt = route.wanted.reason is Reason.LONG_PROMPT and not route.is_leaving
+            is_brief = is_long_prompt and self._backend.routes.prefill_decodes_slowly
             if is_brief and context != copied:
                 copied = context
-                await remote.gather(_on(context, route.decode), None)
-            stages = request.route.now
+                await remote.gather(_on(context, route.destination.stages), None)
+            stages = request.route.wanted.stages
             next_s, wait_s = retries.get(stages, (0.0, _RETRY_S))
             if _is_on(context, stages) or perf_counter() < next_s or not request.needs.has_room(stages.pipelines):
                 continue
             if await _copy_to(remote, request, stages):
-                _log.info("a request moves to another route, with its KV cache: %s", request.route.reason.value)
+                _log.info("a request moves to another route, with its KV cache: %s", route.wanted.reason.value)
                 self._compute.job_loop.tell(TransferState.move, state)
                 self._wake()
             retries[stages] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
@@ -293,10 +294,10 @@ class KvTransfers:
 
 
 async def _with_room(request: Request, wanted: RoutedPrefix) -> RoutedPrefix:
-    """Return a prefix on a request's decode route, once that can hold the request or `_ROOM_WAIT_S` have passed."""
+    """Return a prefix on a request's destination, once that can hold the request or `_ROOM_WAIT_S` have passed."""
 
     def pipelines() -> Route:
-        route = request.route.decode.pipelines
+        route = request.route.destination.pipelines
         repair = request.transfer.repair
         return route if repair is None else repair.within(route)
 
@@ -309,7 +310,7 @@ async def _with_room(request: Request, wanted: RoutedPrefix) -> RoutedPrefix:
 async def _copy_to(remote: RemoteCache, request: Request, stages: Stages) -> bool:
     """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
     copied = -1
-    while (context := request.transfer.published) is not None and stages == request.route.now:
+    while (context := request.transfer.published) is not None and stages == request.route.wanted.stages:
         if _is_on(context, stages):
             break
         if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:

@@ -161,7 +161,7 @@ class PrefillPlanner:
             return False
         digests = request.digests()
         for older in prompts[: prompts.index(request)]:
-            if older.next_pipelines != request.route.now.pipelines or older.transfer.repair is not None:
+            if older.next_pipelines != request.route.wanted.pipelines or older.transfer.repair is not None:
                 continue
             left = older.unprefilled if older.running else self._transfers.uncached_tokens(older)
             computed = len(older.emitter.ids) - left

@@ -58,8 +58,8 @@ class Request:
         is_urgent: Whether it is its sender's only request, and has overtaken another's batch; see `position_among`.
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
-        route: Where it should run. Only `meshmoe.engine.scheduler.route_queues` assigns it, and any thread may read it.
-        pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
+        route: Its current route and its target. Only `RouteQueues` assigns it, and any thread may read it.
+        pipelines: The layer ranges that peers compute: those of its current route, or in a repair a part of them.
         bypasses_group: Whether this node computes its layers without its group, until it starts again.
         followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
@@ -177,7 +177,7 @@ class Request:
     @property
     def next_pipelines(self) -> tuple[Pipeline, ...]:
         """The pipelines of its next step."""
-        return self.pipelines if self.running else self.route.now.pipelines
+        return self.pipelines if self.running else self.route.wanted.pipelines
 
     @property
     def peer_layers(self) -> dict[NodeId, int]:
@@ -261,7 +261,7 @@ class Request:
 
     def wanted(self, stages: Stages | None = None) -> RoutedPrefix:
         """Return the longest prefix that the request could start from, on some stages or else on its route."""
-        pipelines, followers = stages or self.route.now
+        pipelines, followers = stages or self.route.wanted.stages
         ids = self.emitter.ids
         # Rows whose logits are needed must be computed, and the last one always is.
         first_with_logits = self.unscored_rows.start if self.unscored_rows else len(ids) - 1
@@ -283,7 +283,7 @@ class Request:
         self._layers = context.layers
         self.followers = context.followers
         self.bypasses_group = False
-        if self.route.bypasses_group:
+        if self.route.wanted.bypasses_group:
             self.leave_group()
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:

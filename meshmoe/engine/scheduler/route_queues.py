@@ -3,9 +3,9 @@
 A *queue* has the requests of one offered route. Those routes share no node, so the scheduler batches each queue by
 itself, and all of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
 
-This is the only module that assigns `Request.route`. If a request's KV cache is elsewhere by then,
-`meshmoe.engine.scheduler.kv_transfers` moves it. That can take long or fail, so a request stays in the queue of the
-route on which it runs until it has moved.
+This is the only module that assigns `Request.route`. If a request has a target,
+`meshmoe.engine.scheduler.kv_transfers` moves it. That can take long or fail, so a request is always in the queue of
+its current route.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
 from meshmoe.engine.pipeline.times import RouteTimes, assumed_costs
-from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
+from meshmoe.engine.routing.choice import AssignedRoute, Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.mesh.placement.balance import Balancer, RouteLoad
@@ -60,7 +60,7 @@ class RouteRecord(NamedTuple):
     """The routes on which a request has computed, in order, and the length of its prompt."""
 
     prompt_tokens: int
-    choices: tuple[Choice, ...]
+    choices: tuple[AssignedRoute, ...]
 
 
 class RouteQueues:
@@ -79,9 +79,6 @@ class RouteQueues:
         self._requests = requests
         self._queues: dict[Route, RouteQueue] = {}
         """Those that have requests."""
-        self._queue_of: dict[Request, RouteQueue] = {}
-        self._cut: Route | None = None
-        """The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do."""
         self._cut_steps = 0
         """`RouteTimes.small_steps` when the cut was last reviewed."""
         self._balancer = Balancer[Route](BLOCK_TOKENS)
@@ -93,7 +90,7 @@ class RouteQueues:
         """Whether all routes must be chosen again."""
         self._due_tokens: dict[Request, int] = {}
         """For each request, the length at which its route is chosen again."""
-        self._used: dict[Request, list[Choice]] = {}
+        self._used: dict[Request, list[AssignedRoute]] = {}
         self.records: deque[RouteRecord] = deque(maxlen=_RECORDS_KEPT)
 
     # -- queues and their times --------------------------------------------------------------------------------------
@@ -115,7 +112,7 @@ class RouteQueues:
 
     def of(self, request: Request) -> RouteQueue:
         """Return a request's queue."""
-        return self._queue_of[request]
+        return self._queues[request.route.current.queue]
 
     def times(self, route: Route) -> RouteTimes:
         """Return the record of a route's steps. It ends with the route, because it says nothing about another."""
@@ -168,15 +165,12 @@ class RouteQueues:
     def clear(self) -> None:
         """Forget all requests. Any thread may call this once no worker is running."""
         self._queues = {}
-        self._queue_of = {}
         self._due_tokens = {}
         self._used = {}
 
     def review(self) -> None:
         """Choose the routes again whose grounds have changed. This runs before every step, and is quick otherwise."""
         self._take_news()
-        for request in self._due_tokens:
-            self._place(request)
         due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
         if due or self._is_due or self._has_new_times():
             self._review_cut()
@@ -189,7 +183,7 @@ class RouteQueues:
             before = request.route
             loads = loads or self._loads()
             self._route(request, before, loads)
-            if (before.queue, before.reason) != (request.route.queue, request.route.reason):
+            if _queues_and_reason(before) != _queues_and_reason(request.route):
                 loads = None
 
     def has_new_routes(self) -> bool:
@@ -209,9 +203,10 @@ class RouteQueues:
     def note_step(self, request: Request) -> None:
         """Record for `records` that a request has computed a prompt chunk, as it does first on every route."""
         used = self._used.setdefault(request, [])
-        is_new = not used or used[-1].now != request.route.now
-        if is_new and request.route.now.pipelines == request.pipelines and len(used) < _RECORDS_KEPT:
-            used.append(request.route)
+        current = request.route.current
+        is_new = not used or used[-1].stages != current.stages
+        if is_new and current.pipelines == request.pipelines and len(used) < _RECORDS_KEPT:
+            used.append(current)
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -228,23 +223,25 @@ class RouteQueues:
         avoided = self._avoided_now()
         if table is self._table and avoided == self._avoided:
             return
+        backend = self._backend
+        if backend.cut is None and any(request.running for request in self._requests):
+            backend.cut = self._table.usual  # If that is only another cut now, they stay until a change repays itself.
         self._table = table
         self._avoided = avoided
         self._is_due = True
         in_use = {request.pipelines for request in self._requests}
-        backend = self._backend
         backend.times = {route: one for route, one in backend.times.items() if route in table or route in in_use}
         for route, times in backend.times.items():
             times.predicted = table.costs.get(route, times.predicted)
-        if self._cut not in table.cuts:
-            self._cut = None
+        if backend.cut not in table.cuts:
+            backend.cut = None
         self._balancer.keep_only({**table.offers, **table.ungrouped})
 
     def _has_new_times(self) -> bool:
         """Return whether concurrent responses have shown enough of the stages' times for another look at the cut."""
         if not self._table.cuts or len(self._requests) < 2:
             return False
-        times = self.times(self._table.usual if self._cut is None else self._cut)
+        times = self.times(self._backend.cut or self._table.usual)
         return not 0 <= times.small_steps - self._cut_steps < _CUT_STEPS
 
     def _review_cut(self) -> None:
@@ -252,17 +249,17 @@ class RouteQueues:
         table = self._table
         if not table.cuts or table.usual not in table.costs:
             return
-        present = table.usual if self._cut is None else self._cut
+        present = self._backend.cut or table.usual
         self._cut_steps = self.times(present).small_steps
         cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
-        requests = [one for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
-        if any(one.running and one.pipelines != one.route.now.pipelines for one in requests):
+        requests = [one for one in self._due_tokens if one.route.wanted.reason in (Reason.USUAL, Reason.CUT)]
+        if any(one.route.is_leaving for one in requests):
             return  # The last change is still under way.
         chosen = choose_cut(cuts, present, self.times(present).costs, list(map(self._work, requests)))
         if chosen != present:
             # Older times would send the requests back: test_a_cut_begins_with_the_latest_times.
             self.times(chosen).take_over(self.times(present))
-            self._cut = None if chosen == table.usual else chosen
+            self._backend.cut = None if chosen == table.usual else chosen
             self._is_due = True
 
     def _work(self, request: Request) -> Work:
@@ -282,7 +279,7 @@ class RouteQueues:
             return
         self._is_due = True
         if self._is_split:
-            grouped = [request for request in self._due_tokens if not request.route.is_spare]
+            grouped = [one for one in self._due_tokens if one.route.destination.queue == self._table.usual]
             for at, request in enumerate(grouped):
                 self._route(request, None, replace(self._loads(), queues=self._planned(without=grouped[at:])))
 
@@ -291,8 +288,9 @@ class RouteQueues:
         loads = dict[Route, RouteLoad]()
         for request in self._due_tokens:
             if request not in without:
-                load = loads.get(request.route.queue, RouteLoad())
-                loads[request.route.queue] = RouteLoad(load.requests + 1, load.prompt_tokens + _prompt_tokens(request))
+                queue = request.route.destination.queue
+                load = loads.get(queue, RouteLoad())
+                loads[queue] = RouteLoad(load.requests + 1, load.prompt_tokens + _prompt_tokens(request))
         return loads
 
     def _loads(self) -> Loads:
@@ -300,9 +298,9 @@ class RouteQueues:
             return _IDLE
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
-        has_long_prompt = any(one.running and one.route.reason is Reason.LONG_PROMPT for one in self._due_tokens)
+        has_long_prompt = any(one.running and one.route.wanted.reason is Reason.LONG_PROMPT for one in self._due_tokens)
         return Loads(
-            queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned(), self._cut
+            queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned(), self._backend.cut
         )
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
@@ -315,12 +313,17 @@ class RouteQueues:
         needs = replace(request.needs, layers=ALL_LAYERS)
         choice = choose(table, needs, self._history(request, before), loads, self._avoided)
         if before is None and table.width > 1:
-            self._balancer.remember(choice.queue, request.digests())
+            self._balancer.remember(choice.destination.queue, request.digests())
         if _borrows_followers(choice) != _borrows_followers(request.route):
             self._is_due = True
+        is_new = request not in self._due_tokens
+        changes_queue = not is_new and choice.current.queue != request.route.current.queue
+        if changes_queue:
+            self._leave_queue(request)
         request.route = choice
-        self._place(request)
-        if choice.bypasses_group:
+        if is_new or changes_queue:
+            self._join_queue(request)
+        if choice.wanted.bypasses_group:
             request.leave_group()
         is_settled = request.decoding and not request.transfer.has_standby
         self._due_tokens[request] = len(request.emitter.ids) + (BLOCK_TOKENS if is_settled else 1)
@@ -328,11 +331,12 @@ class RouteQueues:
     def _history(self, request: Request, before: Choice | None) -> History:
         state = request.transfer
         is_new = request not in self._due_tokens
+        has_begun = request.running and (request.busy or request.sequence.reading > 0)
         return History(
             before=before,
             digests=request.digests() if is_new and self._table.width > 1 else (),
             computed_tokens=0 if is_new else len(request.emitter.ids) - request.unprefilled,
-            running_on=None if state.published is None else request.pipelines,
+            running_on=request.route.current if has_begun else None,
             is_decoding=request.decoding,
             cached_tokens={route: len(one.prefix.digests) * BLOCK_TOKENS for route, one in state.gathered.items()},
             failures=request.pipeline_failures,
@@ -340,29 +344,15 @@ class RouteQueues:
             generated_tokens=len(request.emitter.ids) - request.stats.prompt_tokens,
         )
 
-    def _place(self, request: Request) -> None:
-        """Put a request in the queue of the route on which it runs, or else on which it will start."""
-        choice = request.route
-        queue = self._queue_of.get(request)
-        route = choice.queue
-        is_elsewhere = request.running and request.pipelines != choice.decode.pipelines
-        if queue is not None and is_elsewhere and choice.reason is not Reason.LONG_PROMPT:
-            is_offered = request.pipelines in self._table.offered(bypasses_group=self._is_split)
-            route = request.pipelines if is_offered else queue.route
-        if queue is None or queue.route != route:
-            if queue is not None:
-                self._leave_queue(request)
-            self._join_queue(request, route)
-
-    def _join_queue(self, request: Request, route: Route) -> None:
+    def _join_queue(self, request: Request) -> None:
+        route = request.route.current.queue
         queue = self._queues.setdefault(route, RouteQueue(route))
-        self._queue_of[request] = queue
         queue.requests.append(request)
         if request is not self._requests[-1]:
             queue.requests.sort(key=self._requests.index)
 
     def _leave_queue(self, request: Request) -> None:
-        queue = self._queue_of.pop(request)
+        queue = self.of(request)
         queue.requests.remove(request)
         if not queue.requests:
             del self._queues[queue.route]
@@ -373,4 +363,9 @@ def _prompt_tokens(request: Request) -> int:
 
 
 def _borrows_followers(choice: Choice) -> bool:
-    return choice.reason is Reason.LONG_PROMPT and choice.bypasses_group
+    return choice.wanted.reason is Reason.LONG_PROMPT and choice.wanted.bypasses_group
+
+
+def _queues_and_reason(choice: Choice) -> tuple[Route, Route, Reason]:
+    """Return the parts of a choice on which `Loads` depends."""
+    return choice.current.queue, choice.destination.queue, choice.wanted.reason

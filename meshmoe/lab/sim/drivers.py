@@ -158,6 +158,7 @@ class _Engine:
         self.tokens_max = 0
         self.tokens_max_before = 0
         self.routes = RouteTable()
+        self.cut = None
         self.times = dict[object, object]()
 
     @property

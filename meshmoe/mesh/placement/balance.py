@@ -86,11 +86,23 @@ class Balancer[Route: Hashable]:
         prompt_tokens: int,
         response_tokens: float,
     ) -> RouteChoice[Route]:
-        """Choose the route for a new request.
+        """Choose the route for a new request: the one with the least of `times_s`."""
+        times_s = self.times_s(offers, loads, digests, prompt_tokens, response_tokens)
+        return min(times_s, key=times_s.__getitem__)
+
+    def times_s(
+        self,
+        offers: Mapping[Route, RouteOffer],
+        loads: Mapping[Route, RouteLoad],
+        digests: Sequence[bytes],
+        prompt_tokens: int,
+        response_tokens: float,
+    ) -> dict[RouteChoice[Route], float]:
+        """Predict when a new request would end on each route, with the prefix that is there or with a copied one.
 
         Args:
             offers: The routes that it can use. The one with its longest prefix, or else the first if that is idle,
-                is kept unless another beats it by the margin.
+                has the margin taken off its time.
             loads: This node's own work on each route that has any.
             digests: Those of the full blocks of its prompt.
             prompt_tokens: The length of its prompt.
@@ -111,10 +123,11 @@ class Balancer[Route: Hashable]:
         in_place = [RouteChoice(route, tokens) for route, tokens in cached.items()]
         with_copy = [RouteChoice(route, computed) for route, tokens in cached.items() if tokens < computed]
         kept = max(in_place, key=lambda choice: choice.cached_tokens)
-        best = min(in_place + with_copy, key=time_s)
-        if not most_cached and loads.get(kept.route, RouteLoad()).requests:
-            return best  # No cache is lost, and a margin would give the first route more than its part of a burst.
-        return best if SETTINGS.is_faster(time_s(best), time_s(kept)) else kept
+        times_s = {choice: time_s(choice) for choice in in_place + with_copy}
+        # If no cache would be lost, a margin would give the first route more than its part of a burst.
+        if most_cached or not loads.get(kept.route, RouteLoad()).requests:
+            times_s[kept] *= 1 - SETTINGS.margin
+        return times_s
 
     def cached_tokens(self, route: Route, digests: Sequence[bytes], *, only_computed: bool = False) -> int:
         """Return the length of the longest prefix that a route has been given, or that it has already computed."""

@@ -23,7 +23,7 @@ _BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, T
 """Cuts are balanced for steps of so many rows, of which this share needs the output head. The last two are for prompts.
 The very last takes all nodes to be alike, because the steps' own times may show that a slow probe was an accident."""
 
-_CUTS_MAX = 5
+_CUTS_MAX = 6
 
 _UNFIT_FACTOR = 100
 """Makes a layer so slow on a node that cannot compute it alone that no balanced route has it there."""
@@ -123,7 +123,7 @@ class StagePrices:
 
         Args:
             usual: The node of each layer on the usual route.
-            present: The previous result. Its routes are kept after the new ones, so that noise withdraws none.
+            present: The route in use, which is kept, and then the previous result, which is kept after the new ones.
             taken: The nodes of the spare routes, which have their own work in a burst.
             begins: The layers at which a node may take over.
         """
@@ -154,7 +154,7 @@ class StagePrices:
                 balanced = balanced_routes(home, hop_s, units_s, order, head_s)[-1]
                 found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
         # A route without a peer has no stages to balance, and the engine has no pipeline's times for it.
-        pipelines = [route for route in (*found, *present) if (route != home).any()]
+        pipelines = [route for route in (*present[:1], *found, *present[1:]) if (route != home).any()]
         cuts = {
             route.tobytes(): route
             for route in pipelines

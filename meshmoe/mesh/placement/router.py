@@ -153,6 +153,7 @@ class Router:
         head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
         cuts: The other cuts of the usual route, each with `StagePrices.copy_s`.
+        cut_in_use: The one of those that requests are on, if any. The caller sets it before an update.
         costs: The stages of the cuts, and of all other routes that use a peer.
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
@@ -177,6 +178,7 @@ class Router:
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
         self.cuts: dict[tuple[NodeId, ...], float] = {}
+        self.cut_in_use: tuple[NodeId, ...] | None = None
         self.costs: dict[tuple[NodeId, ...], PipelineCosts] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
@@ -306,11 +308,12 @@ class Router:
         return StagePrices(mesh, home, prices.layers, prices.layer_s, prices.prompt, self._layers)
 
     def _cuts(self, mesh: MeshCosts, usual: _Prices, route: Ints) -> dict[tuple[NodeId, ...], float]:
-        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them."""
+        """Return the cuts for bursts. The one that requests are on stays while it is possible, even if it was usual."""
         prices = self._stage_prices(mesh, usual)
         _, *spares = self.speeds
         taken = {mesh.nodes.index(node) for nodes in spares for node in nodes}
-        present = [self._places(mesh, nodes) for nodes in self.cuts if set(nodes) <= set(mesh.nodes)]
+        former = filter(None, [self.cut_in_use or self.routes.decode, *self.cuts])
+        present = [self._places(mesh, nodes) for nodes in former if set(nodes) <= set(mesh.nodes)]
         cuts = prices.burst_cuts(route, present, taken, self._begins)
         return {tuple(mesh.nodes[node] for node in cut): prices.copy_s(route, cut) for cut in cuts}
 

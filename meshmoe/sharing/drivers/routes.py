@@ -94,6 +94,7 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
+        note_cut(self._backend.cut, self._peers.node, self.router)
         routes = await self.budget.run(self.router.update, mesh, held, groups)
         self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         is_alone = not groups and set(routes.decode) == {self._peers.node}
@@ -259,6 +260,11 @@ def pipelines_of(home: NodeId, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
             runs = [(name, [at for at, _ in run]) for name, run in groupby(places, key=lambda place: place[1])]
             pipelines.append(tuple(LayerRange(name, run[0], run[-1] + 1) for name, run in runs))
     return tuple(pipelines)
+
+
+def note_cut(cut: Route | None, home: NodeId, router: Router) -> None:
+    """Have a router keep the cut that the engine has chosen. Withdrawing it would move every request's KV cache."""
+    router.cut_in_use = next((nodes for nodes in router.cuts if pipelines_of(home, nodes) == cut), None)
 
 
 def with_steps(table: RouteTable, home: NodeId, router: Router) -> RouteTable:

@@ -1,6 +1,8 @@
 """The real router, scheduler and layer servers keep a pipeline nearly as busy as an oracle does. Virtual time."""
 
+import math
 from dataclasses import replace
+from itertools import cycle
 from random import Random
 from statistics import fmean
 
@@ -20,7 +22,7 @@ from meshmoe.lab.sim.engine.threads import Simulation
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
 from meshmoe.mesh.placement.router import Router
-from meshmoe.sharing.drivers.routes import pipelines_of, with_steps
+from meshmoe.sharing.drivers.routes import note_cut, pipelines_of, with_steps
 from tests.engine.pipeline.oracle import Arrival, Device, Line, best_time_s
 from tests.engine.scheduler.virtual_mesh import tokens
 from tests.engine.support import complete
@@ -90,7 +92,7 @@ def model(tmp_path_factory):
         return models._load(kind, tmp_path_factory.mktemp("deep") / "model")
 
 
-def give_routes(home, line, rate_bytes_per_s):
+def give_routes(home, router, line, rate_bytes_per_s):
     """Give the home node what the router finds. Its cost model differs from the simulation's, as it does from life."""
     model = ModelBytes(np.full((LAYERS, EXPERTS), 50_000), trunk_bytes=500, row_bytes=128, top_k=2, kv_bytes=1024)
     model = replace(model, head_bytes=int(HEAD_LAYERS * model.layer_bytes))
@@ -103,15 +105,25 @@ def give_routes(home, line, rate_bytes_per_s):
     nx.set_edge_attributes(graph, 2 * line.hop_s, "rtt_s")
     nx.set_edge_attributes(graph, rate_bytes_per_s, "rate_bytes_per_s")
     backend = home.engine.backend
-    router = Router(home.node, backend.sizes.moe)
+    note_cut(backend.cut, home.node, router)
     routes = router.update(mesh_of(model, graph), held, [])
     prefill = routes.prefill and PrefillRoute(pipelines_of(home.node, routes.prefill.nodes), routes.prefill.saved_s)
     table = with_steps(backend.routes, home.node, router)
     backend.routes = replace(table, usual=pipelines_of(home.node, routes.decode), prefill=prefill)
 
 
-def serve(model, line, arrivals, rate_bytes_per_s=125e6):
-    """Return the mean time from a request's arrival to its end on the simulated nodes, and the responses."""
+def misjudged(line, node):
+    """Return the line as a probe finds it while another program takes half of a node's core."""
+    devices = list(line.devices)
+    devices[node] = devices[node]._replace(layer_s=2 * devices[node].layer_s)
+    return line._replace(devices=devices)
+
+
+def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probe_s=math.inf):
+    """Return the mean time from a request's arrival to its end on the simulated nodes, and the responses.
+
+    At intervals of ``probe_s``, the router gets new speeds, in which each node in turn is `misjudged`.
+    """
     simulation = Simulation(0)
     limits = EngineLimits(drafts=OFF, kv_cache_bytes=2000 * model.plain.native.block_bytes)
     responses = {}
@@ -124,6 +136,11 @@ def serve(model, line, arrivals, rate_bytes_per_s=125e6):
         responses[seed] = (await complete(engine, prompt, max_tokens=arrival.response_tokens, ignore_eos=True)).ids
         times_s.append(trio.current_time() - began_s)
 
+    async def probe(home, router):
+        for node in cycle(range(len(line.devices))):
+            await trio.sleep(probe_s)
+            give_routes(home, router, misjudged(line, node), rate_bytes_per_s)
+
     async def main():
         network = Network(Random(0), line.hop_s / 1.5, rate_bytes_per_s)
         mesh = simulated.Mesh(simulation, network, model, Random(0))
@@ -131,10 +148,12 @@ def serve(model, line, arrivals, rate_bytes_per_s=125e6):
             nursery.start_soon(network.run)
             for at, (layer_s, row_share) in enumerate(line.devices):
                 machine = simulated.Machine(f"n{at}", model.plain, limits, model.plain.experts, layer_s, 0.0)
-                machine = replace(machine, row_share=row_share, head_s=line.head_s * (at == line.home))
+                machine = replace(machine, row_share=row_share, head_s=line.head_s * (at == line.home), jitter=jitter)
                 await nursery.start(simulated.Node(mesh, machine).run)
             home = mesh.members[f"n{line.home}"]
-            give_routes(home, line, rate_bytes_per_s)
+            router = Router(home.node, home.engine.backend.sizes.moe)
+            give_routes(home, router, line, rate_bytes_per_s)
+            nursery.start_soon(probe, home, router)
             async with trio.open_nursery() as clients:
                 for seed, arrival in enumerate(arrivals):
                     clients.start_soon(ask, home.engine, seed, arrival)
@@ -161,6 +180,26 @@ def test_a_pipeline_reaches_nine_tenths_of_the_best_schedule(model, line, worklo
     share = best_time_s(LINES[line], arrivals) / took_s
     record_property("share of the oracle's speed", share)
     assert share >= SHORTFALLS.get((line, workload), 0.9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workload", ["a long prompt", "16 responses"])
+@pytest.mark.parametrize("line", ["2 CPUs", "3 CPUs, asked in the middle", "4 CPUs"])
+def test_requests_stay_on_their_cut_while_disturbed_probes_change_the_usual_route(model, line, workload):
+    """Requests that followed the usual route reached as little as 0.46."""
+    arrivals = WORKLOADS[workload](LINES[line])
+    took_s, _ = serve(model, LINES[line], arrivals, probe_s=0.7)
+    assert best_time_s(LINES[line], arrivals) / took_s >= 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workload", ["a long prompt", "4 responses", "16 responses"])
+@pytest.mark.parametrize("line", ["2 CPUs", "4 CPUs"])
+def test_the_plan_tolerates_stages_whose_times_vary_by_half(model, line, workload):
+    """The oracle's stages have the same mean, but do not vary."""
+    arrivals = WORKLOADS[workload](LINES[line])
+    took_s, _ = serve(model, LINES[line], arrivals, jitter=0.5)
+    assert best_time_s(LINES[line], arrivals) / took_s >= 0.85
 
 
 @pytest.mark.slow

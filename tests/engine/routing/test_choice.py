@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshmoe.engine.kvcache.remote import PrefillRoute
-from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
+from meshmoe.engine.routing.choice import AssignedRoute, Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
@@ -55,12 +55,18 @@ GROUPED = RouteTable(offers={HERE: GROUP}, ungrouped=TWO.offers, prefill=HALVES,
 
 SHORT = Needs(Caches(), tokens=100, response_tokens_max=200)
 LONG = replace(SHORT, tokens=4000)
-ON_SPARE = Choice(Reason.SPARE, queue=B, is_spare=True)
-ON_HALVES = Choice(Reason.LONG_PROMPT, saved_s=18.0)
+ON_SPARE = Choice(AssignedRoute(Reason.SPARE, B, queue=B))
+ON_HALVES = Choice(AssignedRoute(Reason.LONG_PROMPT, HALF_B, saved_s=18.0), AssignedRoute())
 ONE = RouteLoad(1, 0)
 
 
+def on(route):
+    return AssignedRoute(pipelines=route, queue=route)
+
+
 def case(table, needs=SHORT, queues=None, avoided=None, **history):
+    if "running_on" in history:
+        history["running_on"] = history["before"].current._replace(pipelines=history["running_on"])
     return table, needs, History(**history), Loads(queues or {}), avoided or Avoided()
 
 
@@ -126,14 +132,14 @@ CASES = {
     "a node of the prefill route has failed": (case(TWO, LONG, avoided=nodes("b")), Reason.USUAL, HERE),
     "a new request tries a failed usual route": (case(PIPELINE, avoided=routes(B_AND_C)), Reason.USUAL, B_AND_C),
     "a running one does not": (
-        case(PIPELINE, avoided=routes(B_AND_C), before=Choice(queue=B_AND_C), running_on=HERE),
+        case(PIPELINE, avoided=routes(B_AND_C), before=Choice(on(B_AND_C)), running_on=HERE),
         Reason.FAILED,
         HERE,
     ),
     "unless there is a spare one": (case(REMOTE, avoided=routes(B)), Reason.FAILED, C),
     "a spare route is better than what remains of the usual one": (case(REMOTE, avoided=nodes("b")), Reason.FAILED, C),
     "a response does not return to a failed route because that is idle": (
-        case(REMOTE, queues={C: ONE}, avoided=routes(B), before=Choice(queue=C), running_on=C, is_decoding=True),
+        case(REMOTE, queues={C: ONE}, avoided=routes(B), before=Choice(on(C)), running_on=C, is_decoding=True),
         Reason.FAILED,
         C,
     ),
@@ -161,33 +167,41 @@ CASES = {
 @pytest.mark.parametrize(("inputs", "reason", "pipelines"), CASES.values(), ids=CASES)
 def test_the_route_and_its_reason(inputs, reason, pipelines):
     choice = choose(*inputs)
-    assert (choice.reason, choice.now.pipelines) == (reason, pipelines)
+    assert (choice.wanted.reason, choice.wanted.pipelines) == (reason, pipelines)
 
 
 def test_a_long_prompt_follows_another_unless_their_route_gains_little():
     loads = Loads({HERE: RouteLoad(1, 4000)}, has_long_prompt=True)
     queued = replace(loads, queues={**loads.queues, B: RouteLoad(1, 4000)})
-    assert choose(TWO, LONG, History(), loads, Avoided()).queue == B
+    assert choose(TWO, LONG, History(), loads, Avoided()).current.queue == B
     choice = choose(TWO, LONG, History(before=ON_SPARE), queued, Avoided())
-    assert (choice.reason, choice.now.pipelines, choice.decode.pipelines) == (Reason.LONG_PROMPT, HALF_B, B)
+    assert (choice.current.reason, choice.current.pipelines, choice.target.pipelines) == (Reason.LONG_PROMPT, HALF_B, B)
     slight = PrefillRoute(HALF_B, lambda tokens, usual_tokens: 0.01 * usual_tokens - 0.008 * tokens)
-    assert choose(replace(TWO, prefill=slight), LONG, History(before=ON_SPARE), queued, Avoided()).now.pipelines == B
+    choice = choose(replace(TWO, prefill=slight), LONG, History(before=ON_SPARE), queued, Avoided())
+    assert (choice.current.pipelines, choice.target) == (B, None)
+
+
+def test_a_request_counts_to_its_current_route_until_it_has_moved():
+    choice = choose(*case(UNEQUAL, queues={B: ONE}, before=ON_SPARE, running_on=B, is_decoding=True))
+    assert (choice.current, choice.target, choice.is_leaving) == (ON_SPARE.current, AssignedRoute(), True)
+    arrived = choose(*case(UNEQUAL, queues={B: ONE}, before=choice))
+    assert arrived == Choice()
 
 
 def test_the_output_heads_of_other_routes_count_as_this_nodes_load():
     queues = {HERE: ONE, B: ONE}
-    assert choose(*case(replace(TWO, head_s=0.02), queues=queues)).queue == B
-    assert choose(*case(replace(TWO, head_s=0.02, remote_head_rows={B: 4}), queues=queues)).queue == HERE
+    assert choose(*case(replace(TWO, head_s=0.02), queues=queues)).current.queue == B
+    assert choose(*case(replace(TWO, head_s=0.02, remote_head_rows={B: 4}), queues=queues)).current.queue == HERE
 
 
 def test_followers_take_part_only_while_nothing_else_uses_them():
     needs = replace(SHORT, caches=Caches(group=B[0]))
-    assert choose(GROUPED, needs, History(), Loads(), Avoided()).now.followers == B[0]
+    assert choose(GROUPED, needs, History(), Loads(), Avoided()).current.followers == B[0]
     for loads in (Loads(is_split=True), Loads(lends_followers=True)):
         choice = choose(GROUPED, needs, History(), loads, Avoided())
-        assert choice.bypasses_group and not choice.now.followers
+        assert choice.current.bypasses_group and not choice.current.followers
     long = choose(GROUPED, replace(needs, tokens=4000), History(), Loads(), Avoided())
-    assert long.bypasses_group and long.decode.followers == B[0]
+    assert long.current.bypasses_group and long.target.followers == B[0]
 
 
 @pytest.mark.parametrize(
@@ -225,8 +239,8 @@ def situations(draw):
     avoided = Avoided(draw(st.frozensets(st.sampled_from(NODES), max_size=1)), failed_routes)
     queues = draw(st.dictionaries(st.sampled_from(offered), work))
     queue = draw(st.sampled_from(ROUTES))
-    before = Choice(queue=queue, is_spare=queue != offered[0])
-    response = History(before, computed_tokens=needs.tokens, running_on=queue, is_decoding=True)
+    before = Choice(on(queue))
+    response = History(before, computed_tokens=needs.tokens, running_on=on(queue), is_decoding=True)
     history = draw(st.sampled_from([History(), History(before), response]))
     if history.before is not None:  # Only a new request weighs all the work on its own route.
         queues[queue] = RouteLoad(queues.get(queue, ONE).requests if history.is_decoding else 1, 0)
@@ -247,7 +261,7 @@ def end_s(route, table, needs, history, loads):
     """The oracle: the request waits for the route's prompts, and then shares its steps."""
     speed, others = table.offers[route]
     own = loads.queues.get(route, RouteLoad())
-    beside = others.requests + own.requests - (history.before is not None and history.before.queue == route)
+    beside = others.requests + own.requests - (history.before is not None and history.before.current.queue == route)
     prompt_tokens = others.prompt_tokens + own.prompt_tokens + (0 if history.is_decoding else needs.tokens)
     steps = min(needs.response_tokens_max, table.response_tokens)
     return prompt_tokens * speed.prefill_s + steps * (speed.token_s + beside * speed.further_s)
@@ -260,11 +274,12 @@ def test_no_healthy_route_would_end_a_request_much_sooner(situation):
     times_s = {route: end_s(route, table, needs, history, loads) for route in healthy_routes(table, needs, avoided)}
     choice = choose(*situation)
     if not times_s:
-        assert not avoided.nodes & {layers.node for pipeline in choice.decode.pipelines for layers in pipeline}
+        assert not avoided.nodes & {layers.node for pipeline in choice.destination.pipelines for layers in pipeline}
         return
-    assert choice.queue == choice.now.pipelines == choice.decode.pipelines
+    assert choice.wanted == choice.destination and choice.wanted.queue == choice.wanted.pipelines
+    assert choice.current == (history.running_on if choice.is_leaving else choice.destination)
     share, change_s = (0.949, 0.0) if history.before is None else (0.749, SETTINGS.route_change_s)
-    assert min(times_s.values()) + change_s >= share * times_s[choice.queue]
+    assert min(times_s.values()) + change_s >= share * times_s[choice.destination.queue]
 
 
 @settings(max_examples=50, derandomize=True, deadline=None)
@@ -274,11 +289,12 @@ def test_a_request_that_has_its_route_keeps_it_while_nothing_changes(situation):
     choice = choose(*situation)
     queues = dict(loads.queues)
     if history.before is not None:
-        left = queues[history.before.queue]
-        queues[history.before.queue] = left._replace(requests=left.requests - 1)
-    joined = queues.get(choice.queue, RouteLoad())
-    queues[choice.queue] = joined._replace(requests=joined.requests + 1)
-    assert choose(table, needs, replace(history, before=choice), Loads(queues), avoided).queue == choice.queue
+        left = queues[history.before.current.queue]
+        queues[history.before.current.queue] = left._replace(requests=left.requests - 1)
+    joined = queues.get(choice.destination.queue, RouteLoad())
+    queues[choice.destination.queue] = joined._replace(requests=joined.requests + 1)
+    again = choose(table, needs, replace(history, before=choice), Loads(queues), avoided)
+    assert again.destination.queue == choice.destination.queue
 
 
 @settings(max_examples=100, derandomize=True, deadline=None)
@@ -289,4 +305,4 @@ def test_a_request_has_room_if_any_working_route_has(situation, roomy, tokens_he
     everything = replace(table, offers=dict.fromkeys([*table.offers, *roomy], EQUAL))
     could_run = any(route or needs.tokens <= tokens_here for route in healthy_routes(everything, needs, avoided))
     choice = choose(replace(table, roomy=tuple(roomy)), needs, history, loads, avoided)
-    assert needs.has_room(choice.decode.pipelines) or not could_run
+    assert needs.has_room(choice.destination.pipelines) or not could_run

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshmoe.engine.routing.choice import Stages
+from meshmoe.engine.routing.choice import Choice
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.transfer_state import TransferState
 
@@ -18,7 +18,7 @@ class Prompt:
 
     decoding = False
     pipelines = ()
-    route = SimpleNamespace(now=Stages(()))
+    route = Choice()
     needs = SimpleNamespace(has_room=lambda _route: True)
 
     def __init__(self, tokens):

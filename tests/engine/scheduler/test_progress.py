@@ -168,7 +168,7 @@ def test_a_request_that_fits_here_has_room_on_its_route_whatever_the_peers_can_h
             route = ((LayerRange(NodeId(peers[0]), 0, 1),), (LayerRange(NodeId(peers[1]), 2, 3),))
             budgets = dict.fromkeys(peers, blocks * load_kind("full attention").plain.native.block_bytes)
             backend.routes = replace(backend.routes, usual=route, peer_kv_bytes=budgets)
-            chosen = choose(backend.routes, request.needs, History(), Loads(), Avoided()).now.pipelines
+            chosen = choose(backend.routes, request.needs, History(), Loads(), Avoided()).current.pipelines
             assert request.needs.has_room(chosen), (peers, blocks)
             assert request.needs.can_take(route) == (chosen == route)
             used[peers, blocks] = len(chosen)

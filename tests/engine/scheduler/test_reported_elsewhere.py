@@ -137,7 +137,7 @@ def test_a_schema_is_followed_wherever_the_last_layer_runs(run, route):
             nursery.start_soon(note_tokens, engine, [], 1000)
             await trio.sleep(0.5)
             result = await complete(engine, "Choose: ", max_tokens=30, json_schema=json.dumps({"enum": choices}))
-            assert engine.recent_routes[-1].choices[-1].now.pipelines
+            assert engine.recent_routes[-1].choices[-1].pipelines
             nursery.cancel_scope.cancel()
         return json.loads(result.text)
 
@@ -208,7 +208,7 @@ def test_a_new_prompt_goes_to_the_idle_node_although_that_has_the_larger_cache(r
             await trio.sleep(1)
             await timed(engine, tokens(30, 200), 8)
             nursery.cancel_scope.cancel()
-            return engine.recent_routes[-1].choices[-1].now.pipelines
+            return engine.recent_routes[-1].choices[-1].pipelines
 
     assert run(case, 2) == pipelines_of("n0", ["n1"] * 3)
 

@@ -65,7 +65,7 @@ def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatc
 def test_a_long_prompt_uses_every_node_that_holds_the_model_and_decodes_at_home(on_a_mesh):
     async def case(engine, mesh):
         found = await burst_of(1, 1500, 16)(engine, mesh)
-        return *found, [choice.now.pipelines for choice in engine.recent_routes[-1].choices]
+        return *found, [choice.pipelines for choice in engine.recent_routes[-1].choices]
 
     alone_s, expected, _ = on_a_mesh(case)
     together_s, found, (prefill, decode) = on_a_mesh(case, [1, 1, 1], with_prefill_route=True)
@@ -107,7 +107,7 @@ def test_a_fast_routes_prefill_time_does_not_make_a_slow_one_recompute_a_prefix(
         else:
             backend.health.node_failed("n1", route_queues.perf_counter())
         result = await complete(engine, tokens(0, 400) + tokens(1, 8), max_tokens=1)
-        return result.finish.stats.shared_tokens, engine.recent_routes[-1].choices[0].now.pipelines
+        return result.finish.stats.shared_tokens, engine.recent_routes[-1].choices[0].pipelines
 
     assert on_a_mesh(case, [1, 0.001]) == (384, ())
 

@@ -154,7 +154,7 @@ def test_no_other_node_would_have_answered_a_refused_request(members):
     for home, caches in mesh.caches.items():
         assert caches.tokens_max == longest_tokens
         choice = choose(caches.routes, Needs(caches, longest_tokens, 1), History(), Loads(), Avoided())
-        assert mesh.tokens_on(mesh.nodes_of(home, choice.decode.pipelines)) >= longest_tokens
+        assert mesh.tokens_on(mesh.nodes_of(home, choice.destination.pipelines)) >= longest_tokens
 
 
 def test_a_peers_route_serves_only_the_requests_that_need_it_and_ends_when_the_peer_gives_it_up():
@@ -166,7 +166,7 @@ def test_a_peers_route_serves_only_the_requests_that_need_it_and_ends_when_the_p
     mesh.publish()
     mesh.choose_routes()
     assert caches.tokens_max == 9568
-    assert choose(caches.routes, Needs(caches, 6000, 1), History(), Loads(), Avoided()).decode.pipelines == usual
+    assert choose(caches.routes, Needs(caches, 6000, 1), History(), Loads(), Avoided()).destination.pipelines == usual
     mesh.members["b"] = mesh.members["b"]._replace(layers=WHOLE)
     for _ in range(2):
         mesh.choose_routes()

@@ -92,7 +92,7 @@ def test_a_burst_uses_the_members_as_copies_and_the_last_request_returns_to_the_
                 for prompt in prompts[1:]:
                     nursery.start_soon(further, prompt)
                 await until(lambda: len(engine._running) == 4 and all(one.decoding for one in engine._running))
-                assert sorted(one.route.queue for one in engine._running) == [(), (), on_b(a), on_b(a)]
+                assert sorted(one.route.destination.queue for one in engine._running) == [(), (), on_b(a), on_b(a)]
                 assert not any(one.followers for one in engine._running)
                 is_spread.set()
             await regrouped(a)

@@ -43,9 +43,9 @@ def requests_in(engine: Engine, workspace: object) -> list[Request]:
 def prefill_route_stage(request: Request) -> str:
     """Return how far a request is on its way over the route for long prompts, or an empty string if it is not."""
     route = request._backend.routes.prefill
-    if route is None or route.pipelines == request.route.decode.pipelines:
+    if route is None or route.pipelines == request.route.destination.pipelines:
         return ""
-    if request.route.reason is Reason.LONG_PROMPT:
+    if request.route.wanted.reason is Reason.LONG_PROMPT:
         return "choosing the prefill route" if request.transfer.phase is Phase.FETCHING else "on the prefill route"
     if request.running and request.stats.completion_tokens and request.pipelines == route.pipelines:
         return "leaving the prefill route"
@@ -193,7 +193,7 @@ def watching_calls(counts: Counter[str], fail: Callable[[str], None]) -> Iterato
 
     def prefill_rows(request: Request, _: int) -> None:
         count("repair steps", request.transfer.repair is not None)
-        count("steps on a prefill route", request.route.reason is Reason.LONG_PROMPT)
+        count("steps on a prefill route", request.route.wanted.reason is Reason.LONG_PROMPT)
 
     def restart(request: Request, **_: object) -> None:
         if request.transfer.phase is Phase.MOVING:
