@@ -129,8 +129,9 @@ class RouteTimes:
         self._chunk_count += 1
         # The next fit keeps these knees, unless the steps show others.
         known = before._fits.get("prefill", _Fit()).lines
-        lines = {node: known[node]._replace(layers=stage.layers) for node, stage in ours.items() if node in known}
-        self._fits["prefill"] = _Fit({**lines})
+        self._fits["prefill"] = _Fit(
+            {node: known[node]._replace(layers=stage.layers) for node, stage in ours.items() if node in known}
+        )
 
     @property
     def costs(self) -> PipelineCosts:

@@ -113,9 +113,7 @@ def parse_options():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model", type=Path)
     parser.add_argument("--join", default="", help="further flags for every node")
-    parser.add_argument(
-        "--groups", default="off", help="with auto, the two nodes may form a group"
-    )
+    parser.add_argument("--groups", default="off", help="with auto, the two nodes may form a group")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--trace", type=Path, help="a file for the timelines")
     return parser.parse_args()
