@@ -77,6 +77,8 @@ def test_a_steady_stream_of_prompts_does_not_starve_a_response(run, nodes, after
 
 @MESHES
 def test_a_cached_conversation_is_admitted_beside_a_response_and_a_long_prefill(run, nodes):
+    """It waits for one chunk, and shares the next. Each may take 0.1 s in each of three layers, at half speed."""
+
     async def case(engine, _mesh):
         history = tokens(5, 1400)
         await timed(engine, history)
@@ -89,7 +91,7 @@ def test_a_cached_conversation_is_admitted_beside_a_response_and_a_long_prefill(
             nursery.cancel_scope.cancel()
         return took_s
 
-    assert run(case, nodes) < 1.0
+    assert run(case, nodes) < 1.2
 
 
 def test_cancelling_requests_in_a_pipeline_harms_no_other_and_leaks_no_block(run):
