@@ -14,6 +14,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.context import Context
 from meshmoe.mesh.custody.events import Lost
 from meshmoe.mesh.custody.guardians import succession
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _EXPERT_COST_BYTES = 200_000
 """Loading a tiny expert on a busy machine takes about as long as this many bytes take on a slow link."""
@@ -47,6 +48,7 @@ class Vacancies:
         self._context = context
         self._openings = ExpertMap[_Opening]()
         self._lost = NO_EXPERTS
+        self._restarted_s = context.now if context.book.restored else None
         everything = context.sizes.experts
         self._layers = [(layer, everything.in_layer(layer)) for layer in everything.layers()]
         self._preceded_by: dict[NodeId, ExpertSet] = {}
@@ -65,6 +67,8 @@ class Vacancies:
         self._open(vacant)
         can_be_had = vacant & (context.obtainable | context.book.resident | incoming)
         self._report_lost(vacant - can_be_had)
+        if self._awaits_peers():
+            can_be_had &= context.on_disk | context.book.resident | context.wants | context.survey.abandoned
         if not can_be_had:
             return Repairs()
         places = self._places(can_be_had, unclaimed)
@@ -99,6 +103,18 @@ class Vacancies:
             context.out.append(Lost(lost))
 
     # -- waiting ------------------------------------------------------------
+
+    def _awaits_peers(self) -> bool:
+        """Return whether this node has just restarted, and the custodians of vacant slots may be doing the same.
+
+        After a power cut, it would otherwise fetch what they are about to load from their disks.
+        """
+        if self._restarted_s is None:
+            return False
+        peers = self._context.survey.peers.values()
+        is_any_starting = any(not (peer.is_serving or peer.is_leaving) for peer in peers)
+        wait_s = SETTINGS.starting_s_max if is_any_starting else SETTINGS.return_s
+        return not self._context.has_come(self._restarted_s + wait_s)
 
     def _can_wait(self) -> ExpertSet:
         """Return the experts that a later candidate leaves alone, because they are served and a peer is loading.

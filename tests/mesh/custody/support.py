@@ -79,14 +79,14 @@ def view(
 class Alone:
     """The machine, its disk and memory, which work at once. Its messages and fetches go nowhere but into `effects`."""
 
-    def __init__(self, count, *, capacity, on_disk=None, sizes=None, layers=1):
+    def __init__(self, count, *, capacity, on_disk=None, sizes=None, layers=1, state=None):
         """``sizes`` are those of single experts, by index, where they are not `SIZE`."""
         self.now = 100.0
         sizes = sizes or {}
         places = (ExpertId(layer, index) for layer in range(layers) for index in range(count))
         self.sizes = ExpertSizes({expert: sizes.get(expert.index, SIZE) for expert in places})
         self.experts = self.sizes.experts
-        self.machine = CustodyMachine(DEFAULT, NodeRun(ME, 9), DIGEST, self.sizes, capacity * SIZE, None, self.now)
+        self.machine = CustodyMachine(DEFAULT, NodeRun(ME, 9), DIGEST, self.sizes, capacity * SIZE, state, self.now)
         self.effects = []
         self.feed(OnDisk(self.experts if on_disk is None else some(*on_disk)))
 

@@ -5,7 +5,7 @@ import pytest
 from meshmoe.core.expert_sets import NO_EXPERTS
 from meshmoe.core.ids import ExpertId
 from meshmoe.mesh.custody.context import DEFAULT
-from meshmoe.mesh.custody.events import Damaged, IntakeEnded, Lost, Need, OnDisk, Synced, Want
+from meshmoe.mesh.custody.events import Damaged, IntakeEnded, Lost, Need, OnDisk, Persist, Synced, Want
 from meshmoe.mesh.custody.messages import ClaimQuestion
 from tests.mesh.custody.support import SIZE, Alone, planned, some, view
 
@@ -196,3 +196,19 @@ def test_a_damaged_expert_loses_its_claim_and_is_fetched_again(is_usable):
     node.see(view("a", claims={0: 0}))
     node.wait(5)
     assert [intake.source for intake in node.fetches] == ["a"]
+
+
+@pytest.mark.parametrize("is_back", [True, False])
+def test_after_a_power_cut_a_node_fetches_nothing_while_a_peer_is_starting(is_back):
+    before = Alone(2, capacity=2, on_disk=[0])
+    before.wait(5)
+    node = Alone(2, capacity=2, on_disk=[0], state=before.of(Persist)[-1].state)
+    source = view("a", capacity=0, stores=True)
+    node.see(source, view("b", capacity=1, state="starting"))
+    node.wait(60)
+    assert not node.fetches
+    assert list(node.custody) == list(some(0))
+    if is_back:
+        node.see(source, view("b", capacity=1, claims={1: 0}))
+    node.wait(120)
+    assert any(intake.source == "a" for intake in node.fetches) != is_back
