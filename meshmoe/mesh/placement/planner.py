@@ -149,6 +149,8 @@ class Planner:
         self._state = b""
         """A digest of the neighborhood's nodes and plans, which is the same on all of them."""
         self._plans_for_others = True
+        self._has_awaited_move = False
+        """Whether the last pass was put off because weights were moving. The next need not wait for calm again."""
         self._planned_s = -np.inf
         self._planned_cost_s: Callable[[], float] | None = None
         """When this node last found no better plan, and the cost of the plan then. None while a pass is pending."""
@@ -270,7 +272,8 @@ class Planner:
             self._replan_s = np.inf
         elif cause != self._cause or (self._replan_s == np.inf and self._is_outdated(view, now)):
             self._state = self._digest(view)
-            self._replan_s = now + self._wait_s(view, now, gone=has_lost_plans)
+            is_calm = cause == self._cause and self._has_awaited_move
+            self._replan_s = now + self._wait_s(view, now, gone=has_lost_plans, is_calm=is_calm)
             self._cause = cause
             self._planned_cost_s = None
             self.quiet = False
@@ -320,7 +323,7 @@ class Planner:
             return False
         return self.searches.has_kept(self._state)
 
-    def _wait_s(self, view: PlannerView, now: float, *, gone: bool = False) -> float:
+    def _wait_s(self, view: PlannerView, now: float, *, gone: bool = False, is_calm: bool = False) -> float:
         """Return the delay until this node's next planning pass, if nothing else changes."""
         if not self.version:
             return 0.0 if self._last is not None else self._first_wait_s(view, now)
@@ -337,6 +340,8 @@ class Planner:
         # A node that has gone may be rebooting: test_the_copies_of_a_rebooting_peer_are_not_replaced.
         elif gone:
             wait_s = SETTINGS.return_s
+        elif is_calm:
+            wait_s = 0.0
         else:
             # Gossip brings a change in parts: test_half_of_an_exchange_between_peers_moves_no_weights.
             wait_s = SETTINGS.calm_s
@@ -434,6 +439,7 @@ class Planner:
         # test_a_plan_that_works_is_left_alone_while_weights_move_or_a_speed_is_unknown.
         # A peer that exceeds its capacity sees to that in its own turn.
         can_wait = works(mesh, current) or (mesh.is_complete(current) and not is_over)
+        self._has_awaited_move = view.moving and can_wait
         if (view.moving or is_unsure) and can_wait:
             return
         self._hold.end()
