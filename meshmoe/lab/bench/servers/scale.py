@@ -134,6 +134,7 @@ class _ScaleRows:
         if self._crashed is not None:
             await self._server.add_node(self._crashed)
             await self._wait_until_settled()
+        await self._decode_rate(client)  # The first response pages the weights in.
         usual = await self._decode_rate(client)
         suspicions = self._suspicions()
         answers: list[StreamedAnswer] = []
