@@ -29,6 +29,7 @@ from rich.console import Console
 from meshmoe import __version__
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
+from meshmoe.cli.failures import import_node
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.manage.served import status_if_running
 from meshmoe.cli.options import socket_option
@@ -39,7 +40,7 @@ from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.process.starting import crash_log
-from meshmoe.core.resources import DESCRIPTORS_MIN, NODE_BYTES, descriptor_limit, memory
+from meshmoe.core.resources import DESCRIPTORS_MIN, NODE_BYTES_MIN, descriptor_limit, is_memory_limited, memory
 from meshmoe.core.system import InterfaceKind, UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
@@ -315,6 +316,8 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
 
 def _memory(socket_path: Path | None = None) -> Finding:
     """Describe the memory of the node that runs at a socket, or else of one that would start now."""
+    if is_memory_limited():
+        import_node()
     total_bytes, free_bytes = memory()
     with suppress(MeshmoeError):
         status = None if socket_path is None else status_if_running(socket_path)
@@ -328,8 +331,8 @@ def _memory(socket_path: Path | None = None) -> Finding:
         words += ", which is the limit of this container or service"
     words += f"; experts can use {format_size(MemoryOffer(free_bytes).usable_bytes)} minus the size of the trunk"
     if free_bytes < _MEMORY_BYTES_MIN:
-        advice = f"stop other programs, or raise the limit; a node without a model takes {format_size(NODE_BYTES)}"
-        return Finding("memory", "fail" if total_bytes < NODE_BYTES else "note", words, advice)
+        advice = f"stop other programs, or raise the limit; torch alone takes {format_size(NODE_BYTES_MIN)}"
+        return Finding("memory", "fail" if total_bytes < NODE_BYTES_MIN else "note", words, advice)
     return Finding("memory", "ok", words)
 
 

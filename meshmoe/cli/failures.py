@@ -79,6 +79,13 @@ def import_torch() -> None:
         raise KeyboardInterrupt
 
 
+def import_node() -> None:
+    """Import all that a node does. The process then takes as much memory as a node without a model."""
+    import_torch()
+    for module in ("meshmoe.model.quick_imports", "meshmoe.api.http.server"):  # The first speeds up the second.
+        importlib.import_module(module)
+
+
 def _report(error: BaseException) -> int:
     """Print the error and return its exit code."""
     if os.environ.get("MESHMOE_DEBUG"):

@@ -195,7 +195,7 @@ def join(  # noqa: D103 - the help text stands above
         socket_path = state / SOCKET_NAME
     if not is_dry_run() and (elsewhere := settle(state)) is not None:
         warnings.append(elsewhere)
-    limit_memory(None if memory is None else parse_size(memory), is_node=not is_dry_run())
+    limit_memory(None if memory is None else parse_size(memory))
     local_memory_bytes = None
     if local_memory is not None:
         local_memory_bytes = 0 if local_memory == "off" else parse_size(local_memory)

@@ -197,7 +197,7 @@ def cli(context: click.Context) -> None:
     with suppress(ConfigError):  # The commands that need valid settings report them.
         for setting in read_settings():
             if setting.key == "memory":
-                limit_memory(parse_size(str(setting.value)), is_node=False)
+                limit_memory(parse_size(str(setting.value)))
                 context.call_on_close(lambda: limit_memory(None))
 
 

@@ -15,21 +15,16 @@ DESCRIPTORS_MIN = 192
 """The process itself needs about 60 descriptors, each peer 12, and each local client one."""
 
 
-NODE_BYTES = 350 << 20
-"""The memory that a node takes before it loads a model, most of it for torch and transformers."""
+NODE_BYTES_MIN = 300 << 20
+"""The least memory that a node takes before it loads a model. torch's builds for GPUs take about twice as much."""
 
 _limit_bytes: int | None = None
-_is_node = True
 
 
-def limit_memory(size_bytes: int | None, *, is_node: bool = True) -> None:
-    """Apply ``--memory``: `memory` then reports a machine on which a node can get only so much. None lifts the limit.
-
-    A process that ``is_node`` has what it has not taken yet. Any other gets the figures of a node without a model.
-    """
-    global _limit_bytes, _is_node
+def limit_memory(size_bytes: int | None) -> None:
+    """Have `memory` report a machine on which a node in this process can get only so much. None lifts that limit."""
+    global _limit_bytes
     _limit_bytes = size_bytes
-    _is_node = is_node
 
 
 def is_memory_limited() -> bool:
@@ -42,7 +37,7 @@ def memory() -> Memory:
     found = system.memory()
     if _limit_bytes is None:
         return found
-    left_bytes = max(0, _limit_bytes - (psutil.Process().memory_info().rss if _is_node else NODE_BYTES))
+    left_bytes = max(0, _limit_bytes - max(NODE_BYTES_MIN, psutil.Process().memory_info().rss))
     return Memory(min(found.total_bytes, _limit_bytes), min(found.available_bytes, left_bytes))
 
 

@@ -15,11 +15,13 @@ from rich.table import Table
 
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
+from meshmoe.cli.failures import import_node
 from meshmoe.cli.manage.served import named_or_served, status_if_running
 from meshmoe.cli.options import socket_option
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, cache_dir
+from meshmoe.core.resources import is_memory_limited
 from meshmoe.core.units import format_size
 from meshmoe.library.matching import is_among
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
@@ -130,6 +132,8 @@ def show(directory: str | None, with_profiles: bool, as_json: bool, socket_path:
     if as_json:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
     else:
+        if found.mesh is None and is_memory_limited():
+            import_node()
         _show(found)
         if with_profiles:
             _show_profiles(found)

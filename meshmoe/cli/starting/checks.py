@@ -17,11 +17,12 @@ from pathlib import Path
 
 import click
 import msgspec
+import psutil
 import trio
 from rich.console import Console
 
 from meshmoe.api.http.listeners import listening_unix_socket
-from meshmoe.cli.failures import import_torch
+from meshmoe.cli.failures import import_node, import_torch
 from meshmoe.cli.join import check_places, check_ports, join
 from meshmoe.cli.join_options import dry_run, dry_run_with_flags
 from meshmoe.cli.manage.pull import fetched
@@ -31,7 +32,7 @@ from meshmoe.cli.starting.own_mesh import require_no_insecure_mesh
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.messages import Lane
-from meshmoe.core.resources import NODE_BYTES, memory
+from meshmoe.core.resources import memory
 from meshmoe.core.tcp import has_listener
 from meshmoe.library.history import read_history
 from meshmoe.mesh.memory.division import holdable_bytes
@@ -87,8 +88,7 @@ def check_restart(flags: tuple[str, ...]) -> None:
     _check_peers(settings)
     if settings.device not in ("auto", "cpu", running.device):
         _check_gpus(settings.device)
-    import_torch()
-
+    import_node()  # An upgrade may have left the installation incomplete.
     path = fetched(model, Console(stderr=True, quiet=True), asked=settings.model_asked)
     _check_files(settings, path, needs_capacity=not running.has_gpu)
 
@@ -195,7 +195,7 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
             has_company=has_company,
         )
         if arrival.own is not None and needs_capacity:
-            offer = memory_offer(settings, max(0, memory().total_bytes - NODE_BYTES))
+            offer = memory_offer(settings, max(0, memory().total_bytes - psutil.Process().memory_info().rss))
             holdable_bytes(offer, needs_of(arrival.own.source, settings.weights, settings.dtype))
         # A trial needs the whole trunk in RAM, which a start does not.
         if arrival.own is not None and 2 * arrival.own.source.trunk_bytes < memory().available_bytes:

@@ -108,6 +108,8 @@ class RequestMemory:
         while self._missing_bytes(size_bytes - lease.size_bytes, share) > 0:
             others = self._holders - {lease}
             if not others or (lease in self._growing and others <= self._growing):  # Waiting would not help.
+                gc.collect()  # The traceback of a refused request keeps its body.
+                self._has_garbage = True
                 missing_bytes = self._missing_bytes(least_bytes - lease.size_bytes, 1.0)
                 if missing_bytes > 0 and others:
                     raise _overloaded()
@@ -130,7 +132,6 @@ class RequestMemory:
             return 0
         if self._has_garbage and wanted_bytes > self._free_bytes():
             self._has_garbage = False
-            gc.collect()  # The traceback of a refused request keeps its body.
             system.release_free_memory()
         return wanted_bytes - self._free_bytes()
 
@@ -152,10 +153,11 @@ class RequestLease:
         )
 
     async def for_decoding(self, body: bytes | bytearray) -> None:
-        """Wait for the memory to decode a JSON body. One wide character makes a string up to four times as large."""
+        """Wait for the memory to decode a JSON body."""
         values_bytes = _VALUE_BYTES * body.count(b",")
-        width = 1 if body.isascii() and b"\\u" not in body else 2
-        await self._grantor.resize(self, width * _COPIES * len(body) + values_bytes, len(body) + values_bytes)
+        size_bytes = _character_bytes(body) * _COPIES * len(body) + values_bytes
+        has_files = b"base64" in body or b'"images"' in body  # They are strings of their own, and are not rendered.
+        await self._grantor.resize(self, size_bytes, 2 * len(body) + values_bytes if has_files else size_bytes)
 
     async def grow(self, more_bytes: int) -> None:
         """Wait for further memory, which the request keeps until it ends."""
@@ -169,6 +171,13 @@ class RequestLease:
             yield
         finally:
             self._grantor.resize_now(self, self.size_bytes - more_bytes)
+
+
+def _character_bytes(body: bytes | bytearray) -> int:
+    """Return the size of a character in the strings of a JSON body. The widest one decides for its whole string."""
+    if any(mark in body for mark in (b"\xf0", b"\\ud8", b"\\uD8")):  # beyond 16 bits, as emoji are
+        return 4
+    return 1 if body.isascii() and b"\\u" not in body else 2
 
 
 def _overloaded() -> OverloadedError:
