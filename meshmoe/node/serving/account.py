@@ -128,4 +128,5 @@ class MemoryAccount:
     def close(self) -> None:
         """Forget the owners, whose memory can then be freed. A request that outlasts the model asks nobody."""
         self._tracked.clear()
+        self.may_overbook = lambda _: False
         self._confirm = None
