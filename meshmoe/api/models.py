@@ -77,7 +77,7 @@ async def modelfile_for(entry: CatalogEntry) -> Modelfile | None:
 def selection_of(request: Request) -> Selection:
     """Return the model that a request names, without loading it."""
     lease = state_of(request).lease
-    return Selection(request.app.state.service.model_name) if lease is None else lease.selection
+    return Selection(registry_of(request).mesh.model_name) if lease is None else lease.selection
 
 
 async def use_model(request: Request) -> ServedModel:
@@ -141,7 +141,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     state = state_of(request)
     lease = state.lease
     if lease is None:
-        return request.app.state.service
+        return registry.loaded_mesh_model()
     if state.model is None:
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
         using = registry.use(selection, keep_alive_s, lease.attempt)

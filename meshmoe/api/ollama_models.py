@@ -32,7 +32,7 @@ from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.library.inventory import ModelRow
 from meshmoe.model.files.ollama import license_of
-from meshmoe.node.local.directory import Selection
+from meshmoe.node.local.directory import CurrentModel, Selection
 from meshmoe.node.local.loading import ModelCard, storage_of
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
@@ -64,15 +64,15 @@ async def version(_request: Request) -> JsonResponse:
 
 async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
-    service: Node = request.app.state.service
+    mesh = registry_of(request).mesh
     rows = await offered_models(request)
     if not registry_of(request).has_only_unshared and not any(row.shared for row in rows):
-        service.require_ready()  # `ollama list` crashes on a model without a digest
+        mesh.require_ready()  # `ollama list` crashes on a model without a digest
     deadline_s = trio.current_time() + _CARDS_S_MAX
     models = []
     for row in rows:
-        model = _entry(service, row) | await _read_fields(request, row, deadline_s)
-        aliases = service.model_aliases if row.shared is not None and row.full_name == service.model_name else ()
+        model = _entry(request, row) | await _read_fields(request, row, deadline_s)
+        aliases = mesh.model_aliases if row.shared is not None and row.full_name == mesh.model_name else ()
         models += [model, *({**model, "name": name, "model": name} for name in aliases)]
     return JsonResponse({"models": models})
 
@@ -82,7 +82,7 @@ async def _read_fields(request: Request, row: ModelRow, deadline_s: float) -> di
     service: Node = request.app.state.service
     registry = registry_of(request)
     digest = _digest_of(row)
-    current = Selection(service.model_name)
+    current = Selection(registry.mesh.model_name)
     with suppress(MeshmoeError):  # it is still loading, on another node, or damaged
         if row.shared is not None and row.full_name == current.name and not registry.delays(current):
             return _fields_of("generate", _mesh_card(service, model_of(request)))
@@ -107,18 +107,20 @@ async def running(request: Request) -> JsonResponse:
     for row in rows:
         if (copy := next((one for one in row.copies if one.memory_bytes), None)) is not None:
             loaded = {"size": copy.memory_bytes, "size_vram": 0, "context_length": copy.context_tokens}
-            models.append({**_entry(service, row), "expires_at": _expiry(copy.expires_s), **loaded})
-    if not registry.shares_none and not registry.delays(Selection(service.model_name)) and _is_ready(service, models):
-        loaded = {"size": service.status().model_bytes, "size_vram": 0, "context_length": service.context_tokens}
-        shared = [_entry(service, row) for row in rows if row.shared and row.full_name == service.model_name]
+            models.append({**_entry(request, row), "expires_at": _expiry(copy.expires_s), **loaded})
+    mesh = registry.mesh
+    if not registry.shares_none and not registry.delays(Selection(mesh.model_name)) and _is_ready(mesh, models):
+        context_tokens = registry.loaded_mesh_model().context_tokens
+        loaded = {"size": service.status().model_bytes, "size_vram": 0, "context_length": context_tokens}
+        shared = [_entry(request, row) for row in rows if row.shared and row.full_name == mesh.model_name]
         models[:0] = [{**one, "expires_at": _expiry(registry.shared_expires_s), **loaded} for one in shared]
     return JsonResponse({"models": models})
 
 
-def _is_ready(service: Node, others: list[dict[str, Any]]) -> bool:
+def _is_ready(mesh: CurrentModel, others: list[dict[str, Any]]) -> bool:
     """Return whether the shared model answers. If not, raise why, unless ``others`` are loaded, which do."""
     try:
-        service.require_ready()
+        mesh.require_ready()
     except MeshmoeError:
         if not others:
             raise
@@ -134,10 +136,12 @@ def _digest_of(row: ModelRow) -> str:
     return row.copies[0].stamp if row.shared is None else row.shared.digest
 
 
-def _entry(service: Node, row: ModelRow) -> dict[str, Any]:
+def _entry(request: Request, row: ModelRow) -> dict[str, Any]:
+    service: Node = request.app.state.service
+    is_current = row.shared is not None and row.full_name == registry_of(request).mesh.model_name
     modified_s = row.copies[0].modified_s if row.shared is None else service.started_s
     files = {"modified_at": format_time(modified_s), "size": row.size_bytes, "digest": _digest_of(row)}
-    family = _family_of(service) if row.shared is not None and row.full_name == service.model_name else ""
+    family = _family_of(service) if is_current else ""
     return {"name": row.name, "model": row.name, **files, "details": _details(family)}
 
 
@@ -174,6 +178,8 @@ async def show(request: Request) -> JsonResponse:
     if selection.entry is None:
         if state_of(request).model is None and registry_of(request).delays(selection):
             card = await registry_of(request).card_of(selection)
+            if (served := service.status().model) is not None and served.name == selection.name:
+                card = card._replace(context_tokens=served.context_tokens or card.context_tokens)
         else:
             card = _mesh_card(service, await use_model(request))
         modified_s = service.started_s

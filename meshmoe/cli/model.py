@@ -25,7 +25,6 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import cache_dir
 from meshmoe.library.matching import Match
 from meshmoe.library.places import find_named, is_short_name
-from meshmoe.mesh.switching.machine import FILES_MISSING
 from meshmoe.status.schema import NodeStatus, SwitchStatus
 
 
@@ -73,8 +72,9 @@ def use(name: str, socket_path: Path, force: bool) -> None:
         try:
             _switch(client, {"name": name, "force": force}, console)
         except MeshmoeError as error:
-            is_unknown = isinstance(error, RequestError) and error.code != "model_on_peer"
-            if not is_unknown and (unusable is not None or FILES_MISSING not in str(error)):
+            is_unknown = isinstance(error, RequestError) and error.code not in ("model_on_peer", "model_files_missing")
+            lacks_files = isinstance(error, RequestError) and error.code == "model_files_missing"
+            if not is_unknown and (unusable is not None or not lacks_files):
                 raise
             if unusable is not None:
                 raise unusable from None

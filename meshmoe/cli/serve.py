@@ -59,7 +59,6 @@ from meshmoe.state.saved_prompts import keep_expiring
 from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.status.context import context_note
 from meshmoe.status.slowdowns import paging_note
-from meshmoe.transport.base import next_beat
 
 if TYPE_CHECKING:
     from meshmoe.api.http.server import ApiAddresses
@@ -258,7 +257,7 @@ async def _announce_each_model(
     """Show the node's progress and announce it, at its start and after each switch. Then set ``announced``."""
 
     async def announce() -> None:
-        if announced.is_set() and node.shared.is_dormant:  # Another model's turn changes nothing for users.
+        if announced.is_set() and node.shared.machine.is_dormant:  # Another model's turn changes nothing for users.
             return
         await _announce(node, http, log.console(), beacon)
         if not announced.is_set():
@@ -267,12 +266,14 @@ async def _announce_each_model(
         announced.set()
         await show_loading(node, log.console())
 
+    def has_changed(before: int) -> bool:
+        return node.shared.changes != before
+
     while True:
-        changes = node.model_changes
+        changes = node.shared.changes
         async with trio.open_nursery() as nursery:
             nursery.start_soon(announce)
-            while node.model_changes == changes:
-                await next_beat(0.25 if node.worker is None else 1.0)
+            await node.shared.until(partial(has_changed, changes))
             nursery.cancel_scope.cancel()
         log.bind(generation=node.generation)
 
@@ -283,7 +284,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         await node.ready.wait()
         gc.collect()  # free the garbage from loading before it is frozen, and before thousands of experts arrive
         status = node.status()
-        if status.model is None and not node.is_resting:  # the mesh has switched again
+        if status.model is None and not node.shared.is_resting:  # the mesh has switched again
             await trio.sleep_forever()
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
             port = node.network.endpoints.control_port
@@ -292,7 +293,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         nursery.cancel_scope.cancel()
     _freeze_gc()
     status = node.status()
-    if status.model is None and not node.is_resting:  # the mesh has switched again
+    if status.model is None and not node.shared.is_resting:  # the mesh has switched again
         return
     what = "loads models on request" if status.model is None else f"serves [bold]{status.model.name}[/]"
     console.print(f"[bold]{status.node}[/] {what} on {node.settings.socket_path}", soft_wrap=True)
@@ -305,7 +306,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         keep = f"`meshmoe settings set http {_USUAL_HTTP}` keeps that"
         console.print(f"  web page: {command('open')}", markup=False, soft_wrap=True)
         console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
-    if status.model is None or status.phase == "asleep":
+    if status.model is None or status.phase != "serving":
         print_join_command(console, status, node.settings)
         console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
         return
@@ -323,7 +324,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
     print_join_command(console, status, node.settings)
     try:
-        example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
+        example = first_request(status.model.name, chats=bool(node.shared.loaded().tokenizer.chat_template))
     except NotReadyError:  # the mesh has switched again
         return
     console.print(f"  try it: {example}", markup=False, soft_wrap=True)
@@ -365,7 +366,7 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
                 leaving = True  # the node is already stopping, and will report why
                 continue
             remove_background_note(node.settings.socket_path)  # A logout may kill it before it has left.
-            if leaving or not (node.ready.is_set() or node.shared.is_dormant):
+            if leaving or not (node.ready.is_set() or node.shared.machine.is_dormant):
                 node.stop()
                 raise KeyboardInterrupt
             leaving = True

@@ -44,6 +44,10 @@ class CheckpointError(MeshmoeError):
     exit_code = 3
 
 
+class HubAccessError(CheckpointError):
+    """The hub refuses a model, or cannot be reached, for a reason that a variable of the environment would remove."""
+
+
 class UnknownModelError(CheckpointError):
     """A hub or a registry has no model of this name."""
 

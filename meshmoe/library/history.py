@@ -29,6 +29,9 @@ def absolute_path(text: str) -> Path | None:
     return None
 
 
+_OUTCOME_OF_STAGE = {"preparing": None, "loading": None, "refused": "failed", "reverted": "failed"}
+
+
 class KnownModel(msgspec.Struct, frozen=True):
     """A model that this node has served or prepared for. ``path`` is empty if its weights came from peers.
 
@@ -119,12 +122,25 @@ def read_history(state_dir: Path) -> ModelHistory:
     """Read a state directory's history. A damaged file counts as empty, because members send the ledger again."""
     path = state_dir / HISTORY_FILE
     try:
-        return msgspec.msgpack.decode(path.read_bytes(), type=ModelHistory)
+        return msgspec.convert(_with_outcomes(msgspec.msgpack.decode(path.read_bytes())), ModelHistory)
     except (FileNotFoundError, NotADirectoryError):
         return ModelHistory()
     except (OSError, msgspec.MsgspecError, ValueError) as error:
         logger.warning("%s cannot be read (%s): this node takes the model from its mesh", path, error)
         return ModelHistory()
+
+
+def _with_outcomes(stored: object) -> object:
+    """Replace the stages that earlier releases stored in a file's switches by their outcomes."""
+    match stored:
+        case {"choice": {"ledger": _} as choice}:
+            _with_outcomes(choice)
+    match stored:
+        case {"ledger": [*switches]}:
+            for switch in switches[:2]:
+                if isinstance(switch, list) and len(switch) > 5 and isinstance(switch[5], str):
+                    switch[5] = _OUTCOME_OF_STAGE.get(switch[5], switch[5])
+    return stored
 
 
 def write_history(state_dir: Path, history: ModelHistory) -> None:

@@ -1,6 +1,6 @@
 """A running node: connects the state machines and the engine to sockets, time and disks.
 
-`node` has the life cycle, and `worker` assembles the parts that need a loaded shared model.
+`node` has the life cycle, `table` runs the models, and `worker` has what sharing adds to a loaded one.
 
 ``--state DIR`` alone is enough for a user without a home directory or in a read-only container. If there is no other
 place for the socket, it is then ``DIR/meshmoe.sock``. Only one running process may use a state directory.

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -29,7 +30,6 @@ from meshmoe.network.network import Network
 from meshmoe.network.returning import is_returning, knows_members, remember_join
 from meshmoe.network.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
-from meshmoe.node.local.usage import last_run
 from meshmoe.node.switch.downloading import adopt_download
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.sharing.weights.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
@@ -43,6 +43,8 @@ COME_BACK_EVERY_S = 2.0
 """Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
 
 type BuildHello = Callable[[ModelSource | None], Hello]
+type LastRun = Callable[[NodeSettings], Any]
+"""Finds the model that was run last; see `meshmoe.node.local.usage.last_run`."""
 
 
 class TryAgainError(JoinError):
@@ -58,11 +60,14 @@ class Arrival:
         peers: The addresses to greet besides those in the member list.
         welcome: The reply to its greeting; None if it starts alone, or has had no need to greet.
         is_member: Whether the node starts in its own mesh, and is not joining another one.
+        has_opened: Whether `own` has been chosen.
+        has_greeted: Whether `greet` has returned.
         waits_for: What the node is waiting for, as part of a sentence; empty if it is not.
     """
 
-    def __init__(self, settings: NodeSettings, switcher: SwitchDriver) -> None:
+    def __init__(self, settings: NodeSettings, switcher: SwitchDriver, last_run: LastRun = lambda _: None) -> None:
         """Create the arrival of a process that has just started. `open_first_model` must follow."""
+        self._last_run = last_run
         self._settings = settings
         self._switcher = switcher
         self.own: ModelSource | None = None
@@ -70,6 +75,8 @@ class Arrival:
         self.peers: Sequence[Contact] = settings.peers
         self.welcome: Welcome | None = None
         self.is_member = True
+        self.has_opened = False
+        self.has_greeted = False
         self.waits_for = ""
         self._is_first = True
         self._is_connected = False
@@ -106,6 +113,12 @@ class Arrival:
             CheckpointError: The model is missing or not usable, and no peer can supply it.
             JoinError: The mesh serves it without the Modelfile that its name has.
         """
+        await self._open_first(last_digest, progress, is_member=is_member, has_company=has_company)
+        self.has_opened = True
+
+    async def _open_first(
+        self, last_digest: str | None, progress: Progress, *, is_member: bool, has_company: bool
+    ) -> None:
         settings = self._settings
         switcher = self._switcher
         self.is_member = is_member
@@ -213,7 +226,7 @@ class Arrival:
 
     async def _open_last_run(self, progress: Progress) -> ModelSource | None:
         """Open the model that was run last while the node shared none, if it is still usable."""
-        if (entry := await trio.to_thread.run_sync(last_run, self._settings)) is None:
+        if (entry := await trio.to_thread.run_sync(self._last_run, self._settings)) is None:
             return None
         self.may_lack_model = entry.created is not None  # shared, its weights would be the default without its preset
         if entry.created is None:
@@ -297,6 +310,7 @@ class Arrival:
             self.own = await self._switcher.open_known(self._wanted)
         else:
             self.may_lack_model = True
+        self.has_opened = True
 
     # -- finding the mesh ----------------------------------------------------------------------------------------------
 
@@ -306,6 +320,11 @@ class Arrival:
         Raises:
             JoinError: The node is refused, or has neither a mesh nor a model.
         """
+        await self._greet(greeter, network, hello)
+        self.has_greeted = True
+        self._switcher.on_change()
+
+    async def _greet(self, greeter: JoinClient, network: Network, hello: BuildHello) -> None:
         switcher = self._switcher
         if not self._is_foreign and self._wanted is not None:
             switcher.feed(ModelChosen(self._wanted.digest))
@@ -448,6 +467,7 @@ class Arrival:
                     "--new-mesh",
                     self.waits_for,
                 )
+                self._switcher.on_change()
             await trio.sleep(COME_BACK_EVERY_S)
             own = await self._open_reappeared()
             self.own = own

@@ -6,34 +6,41 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Protocol
 
 import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, NotReadyError
-from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.engine.engine import Engine
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.library.needs import needs_of
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.network.network import Network
-from meshmoe.node.arrival import Arrival
+from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.memory import ModelMemory
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
-from meshmoe.node.serving.requests import Meters
-from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.served_model import ServedModel, switching_error, usable_context
+from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.node.switch.preparing import failure
+from meshmoe.node.table.assembly import make_room, open_generator
 from meshmoe.node.table.dormant import DiskCheck, DormantModel, Share, publish_dormant, stored_entry
-from meshmoe.node.table.driver import Reserve
+from meshmoe.node.table.runner import Runner
 from meshmoe.node.table.shared import SharedDriver, key_of
-from meshmoe.node.worker import Worker, open_worker
+from meshmoe.node.worker import Worker, connect_engine, create_worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
-from meshmoe.sharing.weights.closing import close_loaded
-from meshmoe.sharing.weights.source import ModelSource, load_for_node
+from meshmoe.sharing.drivers.memory import MemoryDriver
+from meshmoe.sharing.weights.rechecks import DamagedTrunkError
+from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for, load_for_node
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
+from meshmoe.status.context import LastContext
 
 logger = logging.getLogger(__name__)
 
@@ -49,15 +56,11 @@ class Host(Protocol):
 
     settings: NodeSettings
     generation: int
-    switcher: SwitchDriver
     shared: SharedDriver
+    models: ModelRegistry
     memory: ModelMemory
     speeds: SpeedSource
     custody_file: CustodyFile
-    shared_meters: Meters
-    ready: trio.Event
-    model_source: ModelSource | None
-    worker: Worker | None
 
     @property
     def is_stopping(self) -> bool:
@@ -75,13 +78,12 @@ class Attachment:
 
     Attributes:
         key: Its key in the table.
-        worker: Its components while it is open. The node gets them once the peers have opened it too.
+        worker: Its components while it is open, from the moment that the peers have opened it too.
         dormant: What the node had of it when it last fell asleep; None if it never has.
         lacks_files: Whether it sleeps, and files that it needs to wake are gone.
     """
 
-    def __init__(self, node: Host, network: Network, server: UnitServer, source: ModelSource, arrival: Arrival) -> None:
-        """``arrival`` is how the node has come to the model."""
+    def __init__(self, node: Host, network: Network, server: UnitServer, source: ModelSource) -> None:
         self.key = key_of(source)
         self.worker: Worker | None = None
         self.dormant: DormantModel | None = None
@@ -90,7 +92,6 @@ class Attachment:
         self._network = network
         self._server = server
         self._source = source
-        self._arrival = arrival
         self._disk = DiskCheck(source, node.settings.cache_dir)
 
     async def look_at_disk(self) -> None:
@@ -104,7 +105,7 @@ class Attachment:
         """Whenever the model sleeps, keep the mesh informed of files that are deleted or restored, until cancelled."""
         shared = self._node.shared
         while True:
-            await shared.table.until(lambda: shared.is_closed)
+            await shared.until(lambda: shared.is_closed)
             problem = await trio.to_thread.run_sync(self._disk.problem, abandon_on_cancel=True)
             if shared.is_closed and self.dormant is not None:
                 self._publish_disk(self.dormant, problem)
@@ -132,114 +133,80 @@ class Attachment:
     def _set_whole(self, whole: bool) -> None:
         if self._source.whole != whole:
             self._source = replace(self._source, whole=whole)
-            self._node.model_source = self._source
+            self._node.shared.source = self._source
 
     @asynccontextmanager
-    async def open(self, reserve: Reserve) -> AsyncIterator[Worker]:
+    async def open(self, runner: Runner) -> AsyncIterator[ServedModel]:
         """Load the model, and serve it for the duration of the block. Leaving it fails the requests that remain."""
-        node = self._node
         if self.dormant is not None:
             if problem := await trio.to_thread.run_sync(self._disk.problem, abandon_on_cancel=True):
                 raise CheckpointError(problem)
             await self._follow_updated_files()
-        async with AsyncExitStack() as stack:
-            stack.callback(self._detach)
-            stack.callback(self._source.source.keep_open, False)
+        loader = _MeshLoader(self, self._node, self._network, self._source, runner)
+        try:
             await trio.to_thread.run_sync(self._source.source.keep_open, True)
-            nursery = await stack.enter_async_context(trio.open_nursery())
-            stack.callback(nursery.cancel_scope.cancel)
-            worker = await self._open_worker(reserve, nursery, stack)
-            stack.push_async_callback(worker.serving.vision.close)
-            self.worker = worker
-            async with trio.open_nursery() as working:
-                working.start_soon(self._serve, worker)
-                try:
-                    yield worker
-                finally:
-                    self._set_aside(worker)
-                if not node.is_stopping:
-                    await node.switcher.gate.interrupt()
-                working.cancel_scope.cancel()
-            self._detach()  # Peers must not wait for the engine to close.
+            async with open_generator(runner, loader) as model:
+                yield model
+        finally:
+            self._source.source.keep_open(False)
+            self._detach()
 
     async def _follow_updated_files(self) -> None:
         """If the user has updated the model's files while it slept, switch to those."""
         source = self._source
-        switcher = self._node.switcher
+        switcher = self._node.shared.switcher
         stamp = await trio.to_thread.run_sync(self._disk.read_stamp, abandon_on_cancel=True)
         if source.path is not None and stamp != self._disk.opened_stamp:
             logger.info("the files of %s have changed", source.name)
             await switcher.use(source.path, may_sleep=switcher.ledger.may_sleep, asked=source.ollama_name)
             self._disk.opened_stamp = stamp
 
-    async def _open_worker(self, reserve: Reserve, nursery: trio.Nursery, stack: AsyncExitStack) -> Worker:
-        node = self._node
-        settings = node.settings
-        source = self._source
-        share = node.shared.shares.get(self.key.digest)
-        if share is not None and node.shared.is_dormant:
-            source = replace(source, planned=share.planned, share=())
-        await node.memory.make_room_for_shared(source, reserve, 0 if share is None else share.ram_bytes)
-        # Each opening has a generation of its own in custody, so that no answer can match an earlier one's question.
-        node_run = NodeRun(settings.node, next_generation(node.custody_file.state, node.generation))
-        await trio.to_thread.run_sync(node.custody_file.turn_to, self.key.digest)
-        model = await trio.to_thread.run_sync(load_for_node, settings, source)
-        stack.callback(close_loaded, model)
-        arithmetic = arithmetic_of(settings, model)
-        self._network.attach(ModelFingerprint(self.key.digest, arithmetic))
-        if (welcome := self._arrival.welcome) is not None and welcome.arithmetic not in ("", arithmetic):
-            raise JoinError(
-                f"{welcome.node} computes with {welcome.arithmetic}, this node with {arithmetic}: "
-                "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
-            )
-        await node.switcher.remember(source, model)
-        async with reserve.sizing:
-            # With --local-memory, their part is set aside anyway.
-            loading_bytes = reserve.loading_bytes if settings.local_memory_bytes is None else 0
-            opening = open_worker(
-                settings,
-                self._network,
-                source,
-                model,
-                node.custody_file,
-                node_run,
-                nursery,
-                reserve.account,
-                node.speeds,
-                loading_bytes,
-            )
-            return await stack.enter_async_context(opening)
+    @asynccontextmanager
+    async def serving(self, runner: Runner, worker: Worker, model: ServedModel) -> AsyncIterator[None]:
+        """Work with the peers for the duration of the block, once they are awake."""
+        shared = self._node.shared
+        model.problem = lambda: worker.request_problem() if self.worker is worker else switching_error()
+        slot = shared.machine.shared
+        model.is_lending = lambda: (
+            runner.entry.lent_bytes > 0 or any(one.is_lending for one in slot.mesh.peers.values())
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._serve, worker)
+            try:
+                yield
+            finally:
+                self._set_aside(runner, worker)
+            if not self._node.is_stopping:
+                await model.interrupt()
+            nursery.cancel_scope.cancel()
+        self._detach()  # Peers must not wait for the engine to close.
 
     async def _serve(self, worker: Worker) -> None:
-        """Begin to serve once the peers are awake, and stop the node if the compute thread fails."""
-        node = self._node
-        await node.shared.until_peers_are_awake()
-        if self.worker is not worker:
+        shared = self._node.shared
+        await shared.until(lambda: shared.machine.entries[self.key].state != "opening")
+        await shared.until_peers_are_awake()
+        if shared.machine.entries[self.key].state == "closing":
             return
-        worker.serving.meters = node.shared_meters
-        node.worker = worker
-        node.announce()
-        node.shared.update()
-        node.ready.set()
+        self.worker = worker
+        self._node.announce()
+        shared.update()
+        shared.ready.set()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(worker.run)
+            nursery.start_soon(worker.run, shared.update)
             nursery.start_soon(share_mtp, self._network, self._source, worker, self._server)
-            error = await worker.engine.compute.wait_failed()
-            what = f"{type(error).__name__}: {error}".rstrip(": ")
-            node.stop(ComputeError(f"this node cannot compute any more ({what}): start it again"))
 
-    def _set_aside(self, worker: Worker) -> None:
+    def _set_aside(self, runner: Runner, worker: Worker) -> None:
         """Take a closing model from the node, and keep what is needed to open it again."""
-        node = self._node
-        if node.is_stopping:  # A node that stops keeps its last status.
+        shared = self._node.shared
+        if self._node.is_stopping:  # A node that stops keeps its last status.
             return
-        if node.worker is worker:  # Otherwise it has had no plan yet.
-            node.shared.shares[self.key.digest] = Share.of(worker)
-        if node.shared.is_asleep:
-            logger.info("%s falls asleep", self.key.name)
+        if self.worker is worker:  # Otherwise it has had no plan yet.
+            context = LastContext.of(usable_context(worker.engine), self._network.gossip.view.nodes)
+            shared.shares[self.key.digest] = Share.of(worker, runner.memory(), context)
+        if self.key == shared.current():
             self.dormant = DormantModel(self._network, worker.custody.availability, worker.custody.on_disk)
-        node.worker = None
         self.worker = None
+        shared.update()
 
     def _detach(self) -> None:
         """Withdraw the model from the network, except for what is on this node's disk."""
@@ -257,17 +224,99 @@ class Attachment:
         self._network.detach(*stored)
         node.announce()
 
-    def fail(self, error: BaseException) -> MeshmoeError | None:
-        """Revert the switch that has brought a failing model, or else let it sleep again, or else stop the node."""
+    def fail(self, error: BaseException) -> MeshmoeError:
+        """Revert the switch that has brought a failing model. A first load that fails, or damage, stops the node."""
         node = self._node
-        switcher = node.switcher
-        if switcher.ledger.loading is not None and self._arrival.is_member and switcher.gate.accepting:
+        shared = node.shared
+        switcher = shared.switcher
+        if switcher.ledger.loading is not None and shared.arrival.is_member and not switcher.machine.is_outdated:
             switcher.feed(failure(switcher.ledger.loading, node.settings.node, error))
-        if not switcher.gate.accepting:
-            return None
-        problem = NotReadyError(f"{self._source.name} cannot be loaded on {node.settings.node}: {error}")
-        if node.shared.is_dormant and isinstance(error, MeshmoeError):
-            logger.error("%s", problem)
-        else:
+        is_first = shared.machine.shared.is_starting and not switcher.machine.is_outdated
+        if is_first or isinstance(error, DamagedTrunkError):
             node.stop(error)
-        return problem
+        why = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
+        return NotReadyError(f"{self.key.name} cannot be loaded on {node.settings.node}: {why}")
+
+
+class _MeshLoader:
+    """The `meshmoe.node.table.assembly.Loader` of a shared model, whose experts custody provides."""
+
+    def __init__(
+        self, attachment: Attachment, node: Host, network: Network, source: ModelSource, runner: Runner
+    ) -> None:
+        self._attachment = attachment
+        self._node = node
+        self._network = network
+        self._runner = runner
+        self._share = node.shared.shares.get(attachment.key.digest)
+        if self._share is not None and node.shared.machine.is_dormant:
+            source = replace(source, planned=self._share.planned, share=())
+        self._source = source
+        # Each opening has a generation of its own in custody, so that no answer can match an earlier one's question.
+        self._run = NodeRun(node.settings.node, next_generation(node.custody_file.state, node.generation))
+        self._worker: Worker | None = None
+        self._lent_bytes = 0
+
+    async def load_trunk(self, stack: AsyncExitStack) -> LoadedModel:
+        node = self._node
+        await self._make_room()
+        await trio.to_thread.run_sync(node.custody_file.turn_to, self._attachment.key.digest)
+        return await trio.to_thread.run_sync(load_for_node, node.settings, self._source)
+
+    async def _make_room(self) -> None:
+        """Close the models whose memory it needs. Those that its KV cache has given way to before may stay."""
+        settings = self._node.settings
+        weights = self._source.source
+        needs = await trio.to_thread.run_sync(needs_of, weights, settings.weights, settings.dtype)
+        drafter_bytes = await trio.to_thread.run_sync(drafter_bytes_for, settings, weights)
+        # Opening the GPUs takes time, and only another model could have their memory.
+        measured = settings if self._node.shared.table.local_entries else replace(settings, device="cpu")
+        async with make_room(measured, needs, self._runner) as wanted_bytes:
+            if settings.local_memory_bytes is None:  # otherwise each side has its own part of the RAM
+                before_bytes = 0 if self._share is None else self._share.ram_bytes
+                known = filter(None, (wanted_bytes + drafter_bytes, before_bytes))  # With --capacity it may want none.
+                await self._runner.reserve(min(known, default=1), least_bytes=0)
+
+    async def plan(self, trunk: LoadedModel, nursery: trio.Nursery) -> EnginePlan:
+        settings = self._node.settings
+        shared = self._node.shared
+        arithmetic = arithmetic_of(settings, trunk)
+        self._network.attach(ModelFingerprint(self._attachment.key.digest, arithmetic))
+        if (welcome := shared.arrival.welcome) is not None and welcome.arithmetic not in ("", arithmetic):
+            raise JoinError(
+                f"{welcome.node} computes with {welcome.arithmetic}, this node with {arithmetic}: "
+                "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
+            )
+        await shared.switcher.remember(self._source, trunk)
+        self._network.gossip.view.limit([layer.n_experts for layer in trunk.layers])
+        loading_bytes = 0
+        if settings.local_memory_bytes is None:  # With it, the part of the local models is set aside anyway.
+            loading_bytes = self._runner.others_loading_bytes
+            # It plans as if the small models were not there, so that no experts move, and lends them their memory.
+            lendable_bytes = 0 if self._share is None else self._share.lendable_bytes
+            self._lent_bytes = min(lendable_bytes, shared.table.local_usage.taken_bytes)
+        plan = await plan_engine(settings, self._source, trunk, loading_bytes=loading_bytes - self._lent_bytes)
+        connect_engine(plan, self._network, self._run, nursery)
+        return plan
+
+    async def size_kv_cache(self, plan: EnginePlan, engine: Engine) -> MemoryDriver:
+        def planned_bytes() -> int:
+            return 0 if self._worker is None else self._worker.custody.budget.size_of(self._worker.custody.wanted)
+
+        sizing = await plan.size_kv_cache(engine, self._network.peers, planned_bytes)
+        await sizing.lend(min(self._lent_bytes, sizing.lendable_bytes))
+        return sizing
+
+    async def fetch_encoder(self, place: Path) -> None:
+        await fetch_encoder(self._network, place)
+
+    @asynccontextmanager
+    async def hold_experts(self, plan: EnginePlan, opened: OpenEngine, model: ServedModel) -> AsyncIterator[None]:
+        node = self._node
+        sizing = self._runner.kv_cache
+        assert sizing is not None
+        self._worker = await create_worker(
+            plan, opened, model.serving, sizing, self._network, node.custody_file, self._run, node.speeds
+        )
+        async with self._attachment.serving(self._runner, self._worker, model):
+            yield

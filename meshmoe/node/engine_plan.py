@@ -83,6 +83,10 @@ class EnginePlan:
         offer: The memory that the node has for it.
         limits: For `open_engine`.
         pool: Its resident experts, of which there are none yet.
+        client: Calls the experts of peers, if the model is shared.
+        passes_on: Whether it also sends them layers.
+        is_alone: Whether this node will hold all experts.
+        engine: The engine, once `open` has started it.
     """
 
     settings: NodeSettings
@@ -95,22 +99,20 @@ class EnginePlan:
     offer: MemoryOffer
     limits: EngineLimits
     pool: ExpertPool
+    client: Client | None = None
+    passes_on: bool = False
+    is_alone: bool = True
+    engine: Engine | None = None
 
     @asynccontextmanager
-    async def open(
-        self, client: Client | None = None, *, passes_on: bool = False, is_alone: bool
-    ) -> AsyncIterator[OpenEngine]:
-        """Keep the engine running for the duration of the block, and free its VRAM and its mappings afterwards.
-
-        Args:
-            client: Calls the experts of peers, if the model is shared.
-            passes_on: Whether it also sends them layers.
-            is_alone: Whether this node will hold all experts.
-        """
+    async def open(self) -> AsyncIterator[OpenEngine]:
+        """Keep the engine running for the duration of the block, and free its VRAM and its mappings afterwards."""
+        client = self.client
         async with AsyncExitStack() as closing, trio.open_nursery() as nursery:
-            ahead = await self._load_ahead(nursery) if is_alone else None
-            remote_layers = client if passes_on else None
+            ahead = await self._load_ahead(nursery) if self.is_alone else None
+            remote_layers = client if self.passes_on else None
             async with open_engine(self.model, self.pool, client, self.limits, remote_layers=remote_layers) as engine:
+                self.engine = engine
                 closing.push_async_callback(self._release, engine)
                 yield OpenEngine(engine, *await self._start(engine), ahead)
             nursery.cancel_scope.cancel()

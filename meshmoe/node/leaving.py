@@ -10,15 +10,12 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, StartAgainError, cause
 from meshmoe.library.dependents import Member, what_depends_on
-from meshmoe.network.network import Network
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.restart_file import write_restart_state
 from meshmoe.node.served_model import leaving_error
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
-from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import LeaveProgress, NodeStatus
 
@@ -43,11 +40,7 @@ class _Node(Protocol):
     switcher: SwitchDriver
     shared: SharedDriver
     models: ModelRegistry
-    network: Network | None
-    model_source: ModelSource | None
-    worker: Worker | None
     hand_over: HandOver | None
-    is_leaving: bool
 
     @property
     def is_stopping(self) -> bool:
@@ -70,14 +63,14 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
         with trio.move_on_after(_HANDOVER_TIMEOUT_S), suppress(MeshmoeError):
             await node.shared.wake_all()
     loss = what_depends_on(Member(node.status(), node.settings.node))
-    node.is_leaving = True
+    node.shared.is_leaving = True
     node.switcher.pause()
     node.announce()
     node.shared.update()
     if loss and not restarts:
         yield LeaveProgress(0, 0, f"warning: {loss}", is_warning=True)
-    network = node.network
-    worker = node.worker
+    network = node.shared.network
+    worker = node.shared.worker
     deadline_s = trio.current_time() + _HANDOVER_TIMEOUT_S
     if worker is not None and network is not None and network.membership.present() and not restarts:
         async for step in worker.custody.hand_over(_HANDOVER_TIMEOUT_S, node.status().part):
@@ -85,14 +78,11 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
     if node.hand_over is not None and network is not None and network.membership.present() and not restarts:
         async for step in node.hand_over.give(deadline_s):
             yield step
-    with trio.move_on_after(DRAIN_TIMEOUT_S):
-        await node.models.drain(timeout_s=DRAIN_TIMEOUT_S)
-        if worker is not None:
-            await worker.serving.drain(timeout_s=DRAIN_TIMEOUT_S)  # generations that did not come through the API
+    await node.models.drain(timeout_s=DRAIN_TIMEOUT_S)
     if worker is not None and worker.kv is not None:
         async for step in worker.kv.hand_over():
             yield step
-    if worker is not None and restarts and (source := node.model_source) is not None:
+    if worker is not None and restarts and (source := node.shared.source) is not None:
         state = worker.restart_state(source.manifest.model_digest)
         await trio.to_thread.run_sync(write_restart_state, node.settings.state_dir, state)
     if network is not None:
@@ -114,7 +104,7 @@ async def restart(node: _Node, check_start: StartCheck | None, cancelled: trio.E
         raise NotReadyError(f"node {node.settings.node} is restarting already")
 
     def require_wanted() -> None:
-        if node.is_leaving or node.is_stopping:
+        if node.shared.is_leaving or node.is_stopping:
             raise leaving_error(node.settings.node)
         if cancelled.is_set():
             raise NotReadyError("the restart has been cancelled")
@@ -135,8 +125,8 @@ async def restart(node: _Node, check_start: StartCheck | None, cancelled: trio.E
         except BaseException:
             accepted.resume()
             raise
-        if node.network is not None:
-            await node.network.restarts.announce()
+        if node.shared.network is not None:
+            await node.shared.network.restarts.announce()
         async for step in leave(node, restarts=True):
             yield step
 
@@ -159,6 +149,6 @@ async def _check_unless_cancelled(check_start: StartCheck | None, cancelled: tri
 
 def _must_wake(node: _Node) -> bool:
     """Return whether the model sleeps, and peers may need weights that only this node has."""
-    peers = node.network.peers.serving().values() if node.network is not None else ()
+    peers = node.shared.network.peers.serving().values() if node.shared.network is not None else ()
     is_stored = any(view.info is not None and view.info.stores_model for view in peers)
-    return node.shared.is_dormant and bool(peers) and not is_stored
+    return node.shared.machine.is_dormant and bool(peers) and not is_stored

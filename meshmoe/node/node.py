@@ -15,8 +15,8 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -25,9 +25,9 @@ import numpy as np
 import trio
 from numpy.typing import NDArray
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import (
-    CapacityError,
     MeshmoeError,
     NotReadyError,
     RequestError,
@@ -38,6 +38,7 @@ from meshmoe.core.token import Contact
 from meshmoe.library.removal import mark_in_use
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.table.events import BeganAsleep
 from meshmoe.network.addresses import WILDCARDS, everywhere
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.key_directory import KeyDirectory
@@ -49,15 +50,16 @@ from meshmoe.node.following import Follower
 from meshmoe.node.greetings import Greetings
 from meshmoe.node.handshake import JoinClient, JoinServer
 from meshmoe.node.local.registry import ModelRegistry
-from meshmoe.node.local.selecting import new_table
+from meshmoe.node.local.usage import last_run
 from meshmoe.node.measure.speeds import SpeedSource
-from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
+from meshmoe.node.served_model import leaving_error
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.requests import History, HistorySample, Meters
-from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
+from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.deleted_chats import DeletedChats
 from meshmoe.state.phase import Phase
@@ -75,30 +77,22 @@ SWITCH_S = 0.0005
 """The GIL switch interval. It is short so that the event loop and calls stay responsive while the planner runs."""
 
 
-class Node(MeshModel):
+class Node:
     """One node of a mesh; `run` is its main task. All methods need the trio thread.
-
-    As a `ServedModel` it is the mesh's model, and follows every switch.
 
     Attributes:
         started_s, began_s: Its start time, in seconds since 1970 and on the monotonic clock.
         generation: Distinguishes this process from the node's earlier ones.
-        ready: Set once its engine runs or there is nothing to load, and replaced at each switch. Experts may still be
-            missing: `require_ready` says whether the shared model would serve a request.
         reading: The progress of computing its first model's digest.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
         keys: The mesh's API keys.
         is_open: Set once it listens for other machines; see `open_to_network`.
-        is_leaving: Whether it has begun to hand its experts over.
         usage: What each person has used of the mesh.
         deleted_chats: The chats whose KV blocks it must not keep.
-        network, unit_server: Its connections, and the server of its weights; None until it listens.
+        unit_server: The server of its weights; None until it listens.
         hand_over: Looks after its parts of the shared models that wait for their turn; None until it listens.
-        model_source: The files of the mesh's model; None until it has the trunk.
-        worker: The components of that model; None unless it is open on all nodes.
+        shared: Its part in the mesh's models, with its table of all models.
         switcher: Takes part in switching the mesh's model.
-        shared: Attaches the mesh to the shared models in its table.
-        shared_meters: The statistics of their requests, which outlast a sleep or a turn.
         models: Finds the model that a request names.
         memory: Says what its memory could hold.
     """
@@ -119,14 +113,12 @@ class Node(MeshModel):
         ``heard`` returns the nodes that discovery has found. ``before_stop`` shuts down its users, such as the API.
         ``speeds`` replaces the measurements of this machine.
         """
-        super().__init__()
         self.settings = settings
         self.api_access: Callable[[Sequence[str]], ApiAccess] | None = None
         """Describes the API, given the node's current hosts. Set by the HTTP server once it listens."""
         self.speeds = speeds or SpeedSource()
         self._before_stop = before_stop
         self.custody_file = CustodyFile(settings.state_dir)
-        self.ready = trio.Event()
         self.reading: list[TransferStatus] = []
         self.security: Security | None = None
         self.keys = KeyDirectory()
@@ -137,20 +129,16 @@ class Node(MeshModel):
         self.is_open = trio.Event()
         if not settings.is_private:
             self.is_open.set()
-        self.is_leaving = False
-        self.switcher = SwitchDriver(settings, lambda: self._follower.change_model(), self)
-        self._gate = self.switcher.gate
-        self.shared = SharedDriver(self, new_table(settings))
-        self.shared_meters = Meters()
-        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher, shared=self.shared)
+        self.shared = SharedDriver(settings, last_run)
+        self.switcher = self.shared.switcher
+        self.models = ModelRegistry(mesh=self.shared, host=self, switcher=self.switcher, shared=self.shared)
         assert self.models.memory is not None
         self.memory = self.models.memory
         self.switcher.offer = self.memory.offer
         self.started_s = int(time.time())
         self.began_s = time.monotonic()
         self.generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
-        self._follower: Follower = Follower(self, heard)
-        self.greetings = Greetings(self, lambda: self._follower.arrival)
+        self._heard = heard
         self._emulated: EmulatedTransport | None = None
         self._stop = trio.Event()
         self._close_network = trio.Event()
@@ -158,20 +146,34 @@ class Node(MeshModel):
         self._history = History()
 
     @property
-    def phase(self) -> str:
-        """What the node is doing."""
-        if self.is_leaving:
-            return Phase.LEAVING
-        if self.worker is not None:
-            return Phase.SERVING
-        if self._follower.phase is not None:
-            return self._follower.phase
-        return Phase.ASLEEP if self.shared.is_closed else Phase.LOADING
+    def network(self) -> Network | None:
+        """Its connections; None until it listens."""
+        return self.shared.network
 
     @property
-    def model_changes(self) -> int:
-        """How often the node has given up its shared model for another, or for none."""
-        return self._follower.changes
+    def phase(self) -> Phase:
+        """What it is doing."""
+        return self.shared.phase
+
+    @property
+    def ready(self) -> trio.Event:
+        """See `SharedDriver`."""
+        return self.shared.ready
+
+    @property
+    def model_source(self) -> ModelSource | None:
+        """The files of the mesh's model; None until it has the trunk."""
+        return self.shared.source
+
+    @property
+    def worker(self) -> Worker | None:
+        """The components of that model; None unless it is open on all nodes."""
+        return self.shared.worker
+
+    @property
+    def defaults(self) -> RequestDefaults:
+        """What is filled in where a request says nothing. A Modelfile is in its model's tokenizer."""
+        return self.settings.defaults
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -195,24 +197,23 @@ class Node(MeshModel):
         if settings.draft_model is not None:  # it is loaded again after every switch
             await trio.to_thread.run_sync(mark_in_use, settings.draft_model, self)
         last = self.custody_file.state
-        await self._follower.arrival.open_first_model(
+        await self.shared.arrival.open_first_model(
             last.model_digest if last is not None else None,
             self._note_reading,
             is_member=is_member,
             has_company=self.security is not None and len(self.security.members) > 1,
         )
         self.reading = []
-        own = self._follower.arrival.own
+        own = self.shared.arrival.own
         is_last = own is not None and last is not None and last.model_digest == own.manifest.model_digest
         may_sleep = settings.shared_keep_alive_s is not None or self.switcher.ledger.may_sleep
         if settings.model is None and is_last and may_sleep:
-            self.shared.enter("asleep")
+            self.shared.table.feed(BeganAsleep())
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
             nursery.start_soon(self.keys.run)
             nursery.start_soon(self.usage.run)
             nursery.start_soon(self.deleted_chats.run)
-            nursery.start_soon(self.switcher.run)
             nursery.start_soon(self.shared.run)
             nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
             while not self._stop.is_set():
@@ -225,16 +226,16 @@ class Node(MeshModel):
 
     async def _take_part(self, rng: Random) -> None:
         """Listen, and follow the mesh's model, until the node stops or is opened to other machines."""
-        async with self._listen(rng) as (network, greeter, server):
+        async with self._listen(rng) as (network, follower):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._follower.run, network, greeter, server)
+                nursery.start_soon(follower.run)
                 await self._close_network.wait()
                 nursery.cancel_scope.cancel()
             if self._stop.is_set():
                 await self._before_stop()  # notify the clients of open streams before the engine stops
                 await self.shared.detach()
                 return
-            await self._follower.drop_model(network, server, is_connected=False)
+            await follower.drop_model(is_connected=False)
             await network.membership.leave()
         self._close_network = trio.Event()
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
@@ -243,7 +244,7 @@ class Node(MeshModel):
             self.security.write()
 
     @asynccontextmanager
-    async def _listen(self, rng: Random) -> AsyncIterator[tuple[Network, JoinClient, UnitServer]]:
+    async def _listen(self, rng: Random) -> AsyncIterator[tuple[Network, Follower]]:
         """Keep the ports open and take part in membership for the duration of the block."""
         settings = self.settings
         keyring = self.security.keyring if self.security is not None else None
@@ -251,11 +252,12 @@ class Node(MeshModel):
         listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), before)
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             network = Network(settings, self.generation, transport, self.security, rng, self.stop, self.speeds.peers)
-            network.on_other_model = partial(self.greetings.adopt_peer_model, network)
+            greetings = Greetings(settings, self.shared, network, self.generation)
+            network.on_other_model = partial(greetings.adopt_peer_model, network)
             messenger = network.messenger
             greeter = JoinClient(messenger, network.admission, self.switcher.receive)
-            JoinServer(messenger, network.membership, self.greetings.welcome, nursery.start_soon, network.admission)
-            self.network = network
+            JoinServer(messenger, network.membership, greetings.welcome, nursery.start_soon, network.admission)
+            self.shared.network = network
             self.unit_server = UnitServer(messenger, None, network.pacer)
             self.hand_over = HandOver(self.switcher, network, self.unit_server, settings.state_dir)
             self.shared.update()  # Its report precedes all other entries, so peers never see that missing.
@@ -264,10 +266,8 @@ class Node(MeshModel):
             nursery.start_soon(self.unit_server.run)
             nursery.start_soon(self.hand_over.run)
             nursery.start_soon(self._announce_regularly, network)
-            nursery.start_soon(self._watch_for_work, network)
-            nursery.start_soon(self.switcher.follow, network)
             nursery.start_soon(self.shared.follow, network)
-            yield network, greeter, self.unit_server
+            yield network, Follower(self, network, self.unit_server, greetings, greeter, self._heard)
             nursery.cancel_scope.cancel()
 
     def stop(self, failure: BaseException | None = None) -> None:
@@ -276,6 +276,7 @@ class Node(MeshModel):
         self.shared.table.is_ending = True
         self._stop.set()
         self._close_network.set()
+        self.shared.update()
 
     @property
     def is_stopping(self) -> bool:
@@ -304,7 +305,7 @@ class Node(MeshModel):
         if (network := self.network) is None:
             return
         state: State = "serving" if self.worker is not None else "starting"
-        if self.is_leaving:
+        if self.shared.is_leaving:
             state = "leaving"
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
         announce(network, state, self.model_source, self.worker, api, self.memory.offer())
@@ -313,22 +314,18 @@ class Node(MeshModel):
         self.models.announce()
 
     async def _announce_regularly(self, network: Network) -> None:
-        while True:
-            self.announce()
-            await network.activity.next_beat(_ANNOUNCE_INTERVAL_S)
+        """Also keep the node from being idle while it starts, or while threads other than trio's compute or load.
 
-    async def _watch_for_work(self, network: Network) -> None:
-        """Keep the node from being idle while it starts, or while threads other than trio's compute or load.
-
-        It takes two looks in a row, because peers time a few calls even in an idle mesh.
+        That takes two looks in a row, because peers time a few calls even in an idle mesh.
         """
         was_busy = True
         while True:
-            is_busy = not self.is_resting if self.worker is None else self.worker.is_busy
-            if (is_busy and was_busy) or self.switcher.is_switching:
+            self.announce()
+            is_busy = not self.shared.is_resting if self.worker is None else self.worker.is_busy
+            if (is_busy and was_busy) or self.shared.machine.is_changing:
                 network.activity.note()
             was_busy = is_busy
-            await next_beat(_ANNOUNCE_INTERVAL_S)
+            await (next_beat if is_busy else network.activity.next_beat)(_ANNOUNCE_INTERVAL_S)
 
     def _hears(self, peer: NodeId) -> bool:
         return self.network is not None and self.network.messenger.transport.connected(peer, Lane.CONTROL)
@@ -349,48 +346,6 @@ class Node(MeshModel):
                 self._emulated.unblock(peer)
 
     # -- for the API -------------------------------------------------------------------------------------------------
-
-    @contextmanager
-    def pinned(self) -> Iterator[PinnedModel]:
-        """Hold the mesh's current model for one request, so that a switch cannot come between its steps."""
-        # A request that was accepted before the node began to leave may finish, even if it has only waited so far.
-        model = PinnedModel(self, self.switcher.gate, self.own_problem)
-        try:
-            yield model
-        finally:
-            model.release()
-
-    def _problem(self) -> MeshmoeError | None:
-        if self.phase == Phase.LEAVING:
-            return leaving_error(self.settings.node)
-        return self.own_problem() or (None if self.switcher.gate.accepting else switching_error())
-
-    def own_problem(self) -> MeshmoeError | None:
-        """Return the reason why even a request that has begun cannot be served now, or None if it can."""
-        if self.phase == Phase.IDLE:
-            return NotReadyError("this mesh shares no model: name one, or share one with `meshmoe model use NAME`")
-        if self.worker is None:
-            waits_for = self._follower.arrival.waits_for
-            waits = f", and waits for {waits_for}" if waits_for and self.phase == Phase.JOINING else ""
-            return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
-        problem = self.worker.problem()
-        if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
-            return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
-        if problem is None and not self.worker.engine.backend.tokens_max:
-            return CapacityError("the KV cache is too small for any request: raise --kv-cache or --context")
-        return problem
-
-    @property
-    def is_resting(self) -> bool:
-        """Whether it takes requests although no shared model is loaded, because there is none or it sleeps."""
-        return self.phase == Phase.IDLE or (
-            self.shared.is_asleep and bool(self.model_name) and self.phase != Phase.LEAVING
-        )
-
-    @property
-    def waits_for_mesh(self) -> bool:
-        """Whether it has no files of the mesh's model, and no member has answered it."""
-        return self.phase == Phase.JOINING and bool(self._follower.arrival.waits_for)
 
     @property
     def stall(self) -> str:
@@ -425,17 +380,20 @@ class Node(MeshModel):
         async with self._opening:
             if self.is_open.is_set():
                 return
-            if self.worker is not None:
-                await self.worker.serving.drain(timeout_s=leaving.DRAIN_TIMEOUT_S)
+            with trio.move_on_after(leaving.DRAIN_TIMEOUT_S):
+                await self.shared.until_unused()
             self.settings = replace(self.settings, listen=(everywhere(), None))
             if self.network is not None:
                 self._close_network.set()
-            while (network := self.network) is None or network.messenger.transport.endpoints.host not in WILDCARDS:
-                if self.is_stopping:
-                    raise leaving_error(self.settings.node)
-                await trio.sleep(0.02)
+            await self.shared.until(lambda: self._listens_everywhere or self.is_stopping)
+            if (network := self.network) is None or not self._listens_everywhere:
+                raise leaving_error(self.settings.node)
             logger.info("listening for other machines at %s", network.endpoints.address())
             self.is_open.set()
+
+    @property
+    def _listens_everywhere(self) -> bool:
+        return self.network is not None and self.network.messenger.transport.endpoints.host in WILDCARDS
 
     def keeper(self) -> AdmissionDriver:
         """Return the admission driver, which manages the mesh's tokens and members.
@@ -452,7 +410,7 @@ class Node(MeshModel):
 
     def meters(self) -> Meters:
         """Return the cumulative statistics of this node's requests since it started."""
-        return self.shared_meters
+        return self.shared.meters
 
     def history(self) -> Sequence[HistorySample]:
         """Return the recent throughput samples, oldest first."""

@@ -57,8 +57,8 @@ _PAGED_SHARE_MIN = 0.05
 """A node that exceeds its capacity by less than this share, as during a migration, does not count as paging."""
 
 
-def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
-    """Describe the model that is served."""
+def model_status(source: ModelSource, worker: Worker | None, unloaded_tokens: int = 0) -> ModelStatus:
+    """Describe the model that is served. ``unloaded_tokens`` is its context without a worker, if that is known."""
     weights = source.source
     return ModelStatus(
         name=source.name,
@@ -69,7 +69,7 @@ def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
         experts=sum(layer.n_experts for layer in weights.layers),
         expert_bytes_total=source.manifest.expert_bytes_total,
         trunk_bytes=weights.trunk_bytes,
-        context_tokens=usable_context(worker.engine) if worker is not None else weights.context_length,
+        context_tokens=usable_context(worker.engine) if worker is not None else unloaded_tokens,
         dense=weights.architecture.dense,
         path=str(Path(weights.origin).absolute()),
         formats=weights.formats,
@@ -127,7 +127,7 @@ def _peers(
     own = network.gossip.view.nodes.get(network.peers.node)
     me = PeerStatus(
         node=status.node,
-        state="joining" if worker is None and status.phase not in (Phase.IDLE, Phase.ASLEEP) else "alive",
+        state="joining" if worker is None and not _is_dormant(own) else "alive",
         is_self=True,
         address=network.endpoints.address(),
         capacity_bytes=worker.custody.budget.memory_bytes if worker is not None else 0,
@@ -169,6 +169,11 @@ def _peers(
     return peers
 
 
+def _is_dormant(view: NodeView | None) -> bool:
+    """Return whether a node has started, although it has no shared model loaded now."""
+    return view is not None and view.takes_requests and view.runner is not None and view.runner.is_dormant
+
+
 def _absent_peer(record: MemberRecord) -> PeerStatus:
     """Describe a member that only the roster knows."""
     return PeerStatus(
@@ -198,8 +203,7 @@ def _peer(network: Network, member: Member) -> PeerStatus:
     rtt = network.membership.machine.rtt(name)
     traffic = network.messenger.transport.stats(name)
     state = member.state.name.lower()
-    is_resting = view is not None and view.is_resting
-    if member.state is MemberState.ALIVE and not is_resting and (info is None or info.state != "serving"):
+    if member.state is MemberState.ALIVE and not _is_dormant(view) and (info is None or info.state != "serving"):
         state = "leaving" if info is not None and info.state == "leaving" else "joining"
     peer = PeerStatus(
         node=name,

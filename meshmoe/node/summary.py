@@ -7,16 +7,13 @@ from typing import Protocol
 
 from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.network.network import Network
+from meshmoe.mesh.table.events import SharedModel
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
-from meshmoe.node.served_model import switching_error
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.waiting import add_turn_needs
 from meshmoe.node.table.shared import SharedDriver
-from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings, rss_bytes
@@ -36,20 +33,6 @@ class _Node(Protocol):
     switcher: SwitchDriver
     shared: SharedDriver
     models: ModelRegistry
-    network: Network | None
-    model_source: ModelSource | None
-    worker: Worker | None
-
-    @property
-    def phase(self) -> str:
-        """What it is doing."""
-
-    @property
-    def is_resting(self) -> bool:
-        """Whether it takes requests although no shared model is loaded."""
-
-    def own_problem(self) -> MeshmoeError | None:
-        """Return why the loaded model cannot serve now, or None if it can."""
 
     def join_token(self) -> str:
         """Return the ``--peer`` value for other nodes."""
@@ -59,19 +42,17 @@ def refusal(node: _Node) -> MeshmoeError | None:
     """Return why a node does not serve now, or None if it does. Waking a model and taking turns are no reason."""
     if (departure := node.models.departure()) is not None:
         return departure
-    shared = node.shared
-    shared.update()
-    return shared.table.machine.refusal(
-        once_woken=lambda: None if shared.dormant is None else shared.dormant.problem(),
-        now_open=lambda: node.own_problem() or (None if node.switcher.gate.accepting else switching_error()),
-    )
+    return node.shared.refusal()
 
 
 def status_of(node: _Node) -> NodeStatus:
     """Return a snapshot of a node's status."""
     problem = refusal(node)
-    is_asleep = node.is_resting and node.shared.is_asleep
-    source = node.model_source
+    shared = node.shared
+    network = shared.network
+    worker = shared.worker
+    source = shared.source
+    is_asleep = shared.is_resting and shared.is_asleep
     security = node.security
     word = node.join_token()
     known = security.member_list if security is not None else None
@@ -80,13 +61,13 @@ def status_of(node: _Node) -> NodeStatus:
         generation=node.generation,
         software=__version__,
         uptime_s=time.monotonic() - node.began_s,
-        phase=str(Phase.ASLEEP if is_asleep and node.worker is None else node.phase),
+        phase=str(Phase.ASLEEP if is_asleep and worker is None else shared.phase),
         rss_bytes=rss_bytes(),
-        model=model_status(source, node.worker) if source is not None else None,
+        model=model_status(source, worker, shared.context_tokens()) if source is not None else None,
         peers=[],
         coverage=None,
         serving=ServingStatus(ready=problem is None, reason=str(problem or "")),
-        transfers=node.reading if node.phase == Phase.STARTING else [],
+        transfers=node.reading if shared.phase == Phase.STARTING else [],
         experts_wanted=0,
         faults={},
         join_command=f"meshmoe join {'--insecure ' * node.settings.insecure}--peer {word}" if word else "",
@@ -98,17 +79,19 @@ def status_of(node: _Node) -> NodeStatus:
         switch=node.switcher.status(),
         model_warning=node.switcher.model_warning(),
     )
-    if node.network is not None:
-        status = with_network(status, node.network, node.worker, node.models.only_models())
-        if node.worker is not None:
-            status = with_worker(status, node.network, node.worker, problem)
-        elif (dormant := node.shared.dormant) is not None:
-            add_needs(status, node.network, dormant.availability, dormant.on_disk, {})
-        add_turn_needs(status.peers, node.switcher.ledger.waiting_models, node.network.gossip.view.nodes)
-    if status.model is not None and node.worker is not None and (backend := node.worker.serving.vision.backend):
+    if network is not None:
+        status = with_network(status, network, worker, node.models.only_models())
+        if worker is not None:
+            status = with_worker(status, network, worker, problem)
+        elif (dormant := shared.dormant) is not None:
+            add_needs(status, network, dormant.availability, dormant.on_disk, {})
+        add_turn_needs(status.peers, node.switcher.ledger.waiting_models, network.gossip.view.nodes)
+    if status.model is not None and worker is not None and (backend := worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
+    for model in status.shared_models:
+        model.unloaded_because = str(shared.table.unloaded.get(SharedModel(model.digest, model.name), ""))
+    status.usage = node.usage.of_mesh(network)
     status.serving.latency = node.usage.shared_models.latency()
-    status.usage = node.usage.of_mesh(node.network)
     status.usage_since_s = node.usage.since_s
     status.chats = sum(node.usage.count_chats().values())
     status.slowdowns = find_slowdowns(status)

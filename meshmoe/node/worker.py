@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
+from typing import cast
 
 import trio
 
-from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import is_memory_limited, memory
@@ -29,7 +29,7 @@ from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.calls import Home
 from meshmoe.network.transfers.peer_times import SpotChecks
 from meshmoe.node.coverage import Coverage
-from meshmoe.node.engine_plan import plan_engine
+from meshmoe.node.engine_plan import EnginePlan, OpenEngine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.rates import MeasuredRates
 from meshmoe.node.measure.speed_watch import DiskWatch
@@ -37,18 +37,16 @@ from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
-from meshmoe.node.serving.account import MemoryAccount, Usage
+from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.requests import Serving
-from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.sharing.drivers.context import ContextDriver
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.custody.hub import HubFallback
 from meshmoe.sharing.drivers.custody.spare_experts import SpareExperts
-from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.drivers.group.driver import GroupDriver
-from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory, release_workspaces
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.sharing.drivers.placement import PlacementDriver
 from meshmoe.sharing.drivers.plan_file import PlanFile
 from meshmoe.sharing.drivers.routes import PipelineRoutes
@@ -58,7 +56,6 @@ from meshmoe.sharing.remote.client import Client
 from meshmoe.sharing.remote.releases import SequenceReleases
 from meshmoe.sharing.remote.server import Server
 from meshmoe.sharing.weights.rechecks import FileChecks
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import next_offer
 from meshmoe.state.settings import NodeSettings
 
@@ -71,7 +68,7 @@ _SHARING_BYTES = 32 << 20
 
 @dataclass(slots=True)
 class Worker:
-    """The components of a node that has loaded its model. `open_worker` creates it.
+    """The components of a node that has loaded its model. `create_worker` creates it.
 
     Attributes:
         model: The loaded trunk.
@@ -100,7 +97,6 @@ class Worker:
         memory: Sizes the KV cache.
         gpu_room: The memory that its working GPUs had before it used any.
         context: Decides which prompts only have to wait for the mesh.
-        expert_scores: Remembers for the next start which experts its GPUs need.
         images: Sends images to faster peers, and encodes theirs; None if it shares no layers with them either.
         rates: How fast this machine computes.
         readiness: Decides whether the mesh has the weights for a request.
@@ -132,7 +128,6 @@ class Worker:
     memory: MemoryDriver | None = None
     gpu_room: GpuRoom | None = None
     context: ContextDriver | None = None
-    expert_scores: ExpertScoresFile | None = None
     images: ImageSharing | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
@@ -143,18 +138,16 @@ class Worker:
             self.coverage, self.custody, self.client, self.engine, self.placement, self.missing_bytes, self.maps_experts
         )
 
-    async def run(self) -> None:
-        """Work until cancelled."""
+    async def run(self, on_warm: Callable[[], None]) -> None:
+        """Work until cancelled. ``on_warm`` is called when the warm-up has finished."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep, self.expert_scores, self.images, self.hub):
+            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.images, self.hub
+            for part in (*parts, *upkeep):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
-            nursery.start_soon(self._warm_up)
+            nursery.start_soon(self._warm_up, on_warm)
             nursery.start_soon(release_buffers, self.placement.peers)
-            nursery.start_soon(release_pinned_memory, self.engine)
-            nursery.start_soon(release_workspaces, self.engine)
             if self.disk is not None:
                 nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
             await self.rates.run()
@@ -190,7 +183,7 @@ class Worker:
     def _doubts_disk(self) -> bool:
         return self.routes is not None and self.routes.is_disk_in_doubt
 
-    async def _warm_up(self) -> None:
+    async def _warm_up(self, on_warm: Callable[[], None]) -> None:
         while self.problem() is not None:
             with trio.move_on_after(1.0):
                 await self.placement.peers.wait_changed()
@@ -199,6 +192,7 @@ class Worker:
             await warm_up(self.engine)
         await self.rates.measure_gpu_prefill()
         self.warm = True
+        on_warm()
 
     def should_delay(self, experts: ExpertSet) -> bool:
         """Return whether a batch of experts, or without any another unit, must yield to inference on its way."""
@@ -214,6 +208,16 @@ class Worker:
     def problem(self) -> MeshmoeError | None:
         """See `Readiness.problem` and `MemoryDriver.context_problem`."""
         return self.readiness.problem() or (None if self.memory is None else self.memory.context_problem())
+
+    def request_problem(self) -> MeshmoeError | None:
+        """Return why the engine cannot serve a request now, or None if it can."""
+        if (problem := self.problem()) is not None:
+            return problem
+        if not self.warm and self.engine.backend.gpu is not None:
+            return NotReadyError(f"node {self.placement.peers.node} is preparing its GPU: try again in a moment")
+        if not self.engine.backend.tokens_max:
+            return CapacityError("the KV cache is too small for any request: raise --kv-cache or --context")
+        return None
 
     def missing_bytes(self) -> int:
         """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""
@@ -261,131 +265,126 @@ class Worker:
         return self.server.ranges
 
 
-@asynccontextmanager
-async def open_worker(
-    settings: NodeSettings,
-    network: Network,
-    source: ModelSource,
-    model: LoadedModel,
-    file: CustodyFile,
-    node_run: NodeRun,
-    nursery: trio.Nursery,
-    account: MemoryAccount,
-    speeds: SpeedSource | None = None,
-    loading_bytes: int = 0,
-) -> AsyncIterator[Worker]:
-    """Create the components and keep the engine running for the duration of the block. See also `plan_engine`.
-
-    Raises:
-        CapacityError: The capacity is too small for a single expert.
-    """
-    speeds = speeds or SpeedSource()
-    network.gossip.view.limit([layer.n_experts for layer in model.layers])
-    plan = await plan_engine(settings, source, model, loading_bytes=loading_bytes)
-    files = plan.files
-    maps = plan.maps
-    needs = plan.needs
-    pool = plan.pool
-    pool.subscribe(network.gossip.publish_change)
-
+def connect_engine(plan: EnginePlan, network: Network, node_run: NodeRun, nursery: trio.Nursery) -> None:
+    """Have a planned engine call its peers for the experts that it lacks. Spot checks run in ``nursery``."""
+    settings = plan.settings
+    plan.pool.subscribe(network.gossip.publish_change)
     checks = None
     if settings.spot_check:
         checks = SpotChecks(settings.spot_check, Random(node_run.generation), nursery.start_soon)
-    home = Home(pool.__contains__, lambda call: engine.answer(call, deadline=math.inf))
-    client = Client(network.messenger, network.calls, network.peers, home=home, model=model, checks=checks)
-    client.on_slow_link = network.peers.rates.doubt
-    shares_layers = settings.spans and model.divisible
+    home = Home(plan.pool.__contains__, lambda call: cast(Engine, plan.engine).answer(call, deadline=math.inf))
+    plan.client = Client(network.messenger, network.calls, network.peers, home=home, model=plan.model, checks=checks)
+    plan.client.on_slow_link = network.peers.rates.doubt
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
-    passes_on = shares_layers and not settings.spot_check
-    is_alone = not settings.peers and not network.membership.present()
-    async with plan.open(client, passes_on=passes_on, is_alone=is_alone) as (engine, conditions, expert_scores, ahead):
-        server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
-        if model.modules is not None:
-            releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
-            engine.backend.remote_releases = releases
-        custody = CustodyDriver(
-            network,
-            source,
-            model,
+    plan.passes_on = settings.spans and plan.model.divisible and not settings.spot_check
+    plan.is_alone = not settings.peers and not network.membership.present()
+
+
+async def create_worker(
+    plan: EnginePlan,
+    opened: OpenEngine,
+    serving: Serving,
+    sizing: MemoryDriver,
+    network: Network,
+    file: CustodyFile,
+    node_run: NodeRun,
+    speeds: SpeedSource,
+) -> Worker:
+    """Create what sharing adds to a running engine, whose plan has been through `connect_engine`."""
+    settings = plan.settings
+    source = plan.source
+    model = plan.model
+    files = plan.files
+    maps = plan.maps
+    pool = plan.pool
+    client = plan.client
+    assert client is not None
+    engine = opened.engine
+    shares_layers = settings.spans and model.divisible
+    server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
+    if model.modules is not None:
+        releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
+        engine.backend.remote_releases = releases
+    custody = CustodyDriver(
+        network,
+        source,
+        model,
+        pool,
+        file,
+        node_run,
+        maps=maps,
+        conditions=opened.conditions,
+        is_computing=engine.is_computing,
+    )
+    custody.reloader.ahead = opened.ahead
+    if maps:
+        client.on_lacking = custody.need
+    plan.track_weights(serving.account, engine, sizing, custody.reloader, has_budget=False)
+    serving.account.track("sharing", lambda: Usage(_SHARING_BYTES))
+    known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=plan.needs)
+    network.peers.row_bytes = known.row_bytes
+    is_large = are_experts_large(min(model.expert_bytes), known.total_bytes)  # Others are fetched in moments.
+    plans = None
+    if is_large or source.planned:
+        fits = custody.budget.size_of(ExpertSet.of(source.planned)) <= custody.budget.memory_bytes
+        share = source.planned if source.planned and (fits or maps) else source.share
+        plans = await trio.to_thread.run_sync(
+            PlanFile, settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share
+        )
+    earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
+    before = None if earlier is None else earlier.snapshot_for(node_run.node, custody.budget.memory_bytes)
+    placement = PlacementDriver(
+        settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing, before
+    )
+    file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
+    context = ContextDriver(
+        engine.backend, sizing.expected_tokens, placement, network.activity, settings.state_dir, file_key
+    )
+    await context.restore()
+    spares = None
+    if files.is_from_peers and source.path is None:  # a partial download is the user's to delete
+        spares = SpareExperts(files, settings.spare_share, pool, custody, network.peers)
+    worker = Worker(
+        model=model,
+        pool=pool,
+        engine=engine,
+        serving=serving,
+        coverage=Coverage(network.peers, model.experts, availability=custody.availability),
+        client=client,
+        server=server,
+        custody=custody,
+        placement=placement,
+        routes=PipelineRoutes(placement, engine) if plan.passes_on else None,
+        relay_links=open_relay(network, engine, client),
+        maps_experts=maps,
+        kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
+        groups=GroupDriver(settings, network, engine, placement),
+        spares=spares,
+        hub=HubFallback(network, source, custody),
+        rechecks=FileChecks(
+            files,
             pool,
-            file,
-            node_run,
-            maps=maps,
-            conditions=conditions,
-            is_computing=engine.is_computing,
-        )
-        custody.reloader.ahead = ahead
-        if maps:
-            client.on_lacking = custody.need
-        sizing = await plan.size_kv_cache(engine, network.peers, lambda: custody.budget.size_of(custody.wanted))
-        plan.track_weights(account, engine, sizing, custody.reloader, has_budget=False)
-        account.track("sharing", lambda: Usage(_SHARING_BYTES))
-        known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
-        network.peers.row_bytes = known.row_bytes
-        is_large = are_experts_large(min(model.expert_bytes), known.total_bytes)  # Others are fetched in moments.
-        plans = None
-        if is_large or source.planned:
-            fits = custody.budget.size_of(ExpertSet.of(source.planned)) <= custody.budget.memory_bytes
-            share = source.planned if source.planned and (fits or maps) else source.share
-            plans = await trio.to_thread.run_sync(
-                PlanFile, settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share
-            )
-        earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
-        before = None if earlier is None else earlier.snapshot_for(node_run.node, custody.budget.memory_bytes)
-        placement = PlacementDriver(
-            settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing, before
-        )
-        file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
-        context = ContextDriver(
-            engine.backend, sizing.expected_tokens, placement, network.activity, settings.state_dir, file_key
-        )
-        await context.restore()
-        vision = await trio.to_thread.run_sync(plan.vision, partial(fetch_encoder, network))
-        spares = None
-        if files.is_from_peers and source.path is None:  # a partial download is the user's to delete
-            spares = SpareExperts(files, settings.spare_share, pool, custody, network.peers)
-        worker = Worker(
-            model=model,
-            pool=pool,
-            engine=engine,
-            serving=Serving(engine, vision, account),
-            coverage=Coverage(network.peers, model.experts, availability=custody.availability),
-            client=client,
-            server=server,
-            custody=custody,
-            placement=placement,
-            routes=PipelineRoutes(placement, engine) if passes_on else None,
-            relay_links=open_relay(network, engine, client),
-            maps_experts=maps,
-            kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
-            groups=GroupDriver(settings, network, engine, placement),
-            spares=spares,
-            hub=HubFallback(network, source, custody),
-            rechecks=FileChecks(
-                files,
-                pool,
-                custody.intake,
-                engine,
-                plan.damage_guard(engine, network.gossip),
-                custody.reloader.mark_damaged,
-                partial(network.unit_client.fetch, peers=lambda: network.peers.nearest_first(network.peers.serving())),
-            ),
-            disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
-            cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
-            settings=settings,
-            speeds=speeds,
-            memory=sizing,
-            gpu_room=plan.rooms.working(engine.backend),
-            context=context,
-            expert_scores=expert_scores,
-        )
-        if earlier is not None:
-            worker.resume(earlier)
-        if shares_layers:
-            worker.images = ImageSharing(network, vision, worker.rates, source.source.layout, sends=passes_on)
-        network.pacer.should_yield = worker.should_delay
-        network.pacer.is_needed = lambda experts: bool(experts & custody.needs.experts)
-        yield worker
+            custody.intake,
+            engine,
+            plan.damage_guard(engine, network.gossip),
+            custody.reloader.mark_damaged,
+            partial(network.unit_client.fetch, peers=lambda: network.peers.nearest_first(network.peers.serving())),
+        ),
+        disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
+        cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
+        settings=settings,
+        speeds=speeds,
+        memory=sizing,
+        gpu_room=plan.rooms.working(engine.backend),
+        context=context,
+    )
+    if earlier is not None:
+        worker.resume(earlier)
+    if shares_layers:
+        worker.images = ImageSharing(network, serving.vision, worker.rates, source.source.layout, sends=plan.passes_on)
+    network.pacer.should_yield = worker.should_delay
+    network.pacer.is_needed = lambda experts: bool(experts & custody.needs.experts)
+    return worker
 
 
 def free_share_bytes(peers: Peers) -> int:

@@ -342,7 +342,7 @@ class Availability:
 
     def _sets_of(self, view: NodeView) -> _NodeSets:
         """Return a running node's sets, which are converted only when its entries have changed."""
-        entries = view.holdings, view.stored, view.sleep
+        entries = view.holdings, view.stored, view.runner
         known = self._sets.get(view.node)
         if known is None or not all(map(is_, known.entries, entries)):
             held = self._among(held_bitmaps(view))

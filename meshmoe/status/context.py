@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
+from meshmoe.core.ids import NodeId
+from meshmoe.mesh.gossip.roster import Views
 from meshmoe.status.schema import ModelStatus
 
 _FILE = "context"
@@ -37,3 +41,29 @@ def context_note(
     elif context_tokens is not None:
         why = f"the machines so far have too little memory for --context {context_tokens}"
     return f"{note}; the model allows {model.model_context_tokens:,}, but {why}"
+
+
+class LastContext(NamedTuple):
+    """The context that the shared model had when it was unloaded, and what else had the nodes' memory then."""
+
+    tokens: int
+    neighbors: Mapping[tuple[NodeId, int], frozenset[str]]
+
+    @classmethod
+    def of(cls, tokens: int, views: Views) -> LastContext:
+        """Record the present context."""
+        return cls(tokens, _neighbors(views))
+
+    def expected_tokens(self, views: Views) -> int:
+        """Return the context that a request would get; 0 if other processes or further models make that uncertain."""
+        now = _neighbors(views)
+        is_as_before = now.keys() == self.neighbors.keys() and all(now[run] <= self.neighbors[run] for run in now)
+        return self.tokens if is_as_before else 0
+
+
+def _neighbors(views: Views) -> dict[tuple[NodeId, int], frozenset[str]]:
+    """Return the loaded local models of each running process."""
+    return {
+        (node, view.generation): frozenset(model.name for model in view.models if model.memory_bytes)
+        for node, view in views.items()
+    }

@@ -201,7 +201,8 @@ class ModelStatus(msgspec.Struct, kw_only=True):
         experts: Number of routed experts in all layers.
         expert_bytes_total: Size of all routed experts.
         trunk_bytes: Size of all other weights. Every node stores them, and keeps those of its layers in memory.
-        context_tokens: Maximum sequence length, or what this node's KV cache holds if that is less.
+        context_tokens: Maximum sequence length, or what this node's KV cache holds if that is less. While the model
+            is not loaded, it is 0 unless the nodes and their other models are as they were when it last was.
         model_context_tokens: The model's own maximum sequence length; 0 if the node does not report it.
         dense: Whether it has no routed experts. The fields about experts then describe slices of its layers, all of
             which every token uses.
@@ -288,6 +289,7 @@ class LocalModelStatus(msgspec.Struct, kw_only=True):
         context_tokens: Maximum sequence length; 0 unless it is loaded.
         expires_s: The Unix time at which it is unloaded if it stays idle; None if it is not loaded or stays loaded.
         short_name: The name with which it was pulled, if that is another.
+        unloaded_because: Why it is loaded no longer; empty if it is, or never was.
     """
 
     name: str
@@ -300,6 +302,7 @@ class LocalModelStatus(msgspec.Struct, kw_only=True):
     context_tokens: int = 0
     expires_s: int | None = None
     short_name: str = ""
+    unloaded_because: str = ""
 
 
 class CoverageStatus(msgspec.Struct, kw_only=True):
@@ -458,6 +461,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
         may_sleep: Whether it is its turn, and it sleeps when it is idle.
         short_name: The name with which it was pulled, if that is another.
         aliases: Its other names: on a hub, and on this machine's disk.
+        unloaded_because: Why it is loaded no longer; empty if it is, or never was.
     """
 
     name: str
@@ -468,6 +472,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
     may_sleep: bool = False
     short_name: str = ""
     aliases: list[str] = []
+    unloaded_because: str = ""
 
 
 class NodeStatus(msgspec.Struct, kw_only=True):

@@ -58,7 +58,7 @@ async def test_a_created_model_answers_as_its_source_does_with_those_settings(ti
         node = await mesh.add("a", tiny(), 1.0, **places)
         client = await client_of(node, mesh)
         await mesh.settle()
-        for source in ("ollamas", "org/download", node.model_name):
+        for source in ("ollamas", "org/download", node.shared.model_name):
             created = await create(client, "pirate", source, system=SYSTEM, parameters={"num_predict": 12})
             assert created.json() == {"status": "success"}
             expected = await chat(client, source, told, num_predict=12)
@@ -87,7 +87,7 @@ async def test_a_model_created_from_the_shared_one_uses_its_weights_and_answers_
         ]
         clients = [await client_of(node, mesh) for node in nodes]
         await mesh.settle()
-        shared = nodes[0].model_name
+        shared = nodes[0].shared.model_name
         plain = await chat(clients[0], shared, num_predict=8)
         answers = []
         for name, (here, there) in (("of-a", clients), ("of-b", clients[::-1])):
@@ -113,7 +113,7 @@ async def test_a_model_created_from_a_shared_one_keeps_its_weights_when_another_
         node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models")
         client = await client_of(node, mesh)
         await mesh.settle()
-        first = node.model_name
+        first = node.shared.model_name
         expected = await chat(client, first, num_predict=8)
         assert (await create(client, "early", first, parameters={"num_predict": 8})).is_success
         await node.switcher.use(other)

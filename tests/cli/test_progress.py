@@ -43,7 +43,7 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for(tmp
         node = SimpleNamespace(
             ready=ready,
             settings=NodeSettings(node="a", socket_path=Path("/s"), state_dir=tmp_path, cache_dir=Path()),
-            tokenizer=service.tokenizer,
+            shared=SimpleNamespace(loaded=lambda: service),
             status=lambda: waits,
         )
         async with trio.open_nursery() as nursery:

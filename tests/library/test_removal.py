@@ -16,7 +16,7 @@ from meshmoe.library.history import ModelHistory, write_history
 from meshmoe.library.places import needs_download, place_for, remember
 from meshmoe.library.removal import mark_in_use, note_custody, remove_model
 from meshmoe.mesh.custody.records import CustodyState
-from meshmoe.mesh.switching.records import Ledger, ModelRef, Switch
+from meshmoe.mesh.switching.records import Ledger, ModelRef, Outcome, Switch
 from meshmoe.model.files import local, ownership
 from meshmoe.model.files.names import parse_hub_name
 from meshmoe.state.paths import state_dir
@@ -187,9 +187,9 @@ def test_a_model_in_custody_stays_until_its_successor_is_held() -> None:
     received(state, OTHER, "Next")
     refused("Org/Tiny", "custody")
     old, new = (ModelRef(digest, "m", "", 1, None, 1, 1, 1, 1) for digest in (DIGEST, OTHER))
-    write_history(state, ModelHistory(Ledger(Switch(1, "a", new, old, stage="loading"))))
+    write_history(state, ModelHistory(Ledger(Switch(1, "a", new, old))))
     refused("Org/Tiny", "custody")
-    write_history(state, ModelHistory(Ledger(Switch(1, "a", new, old, stage="held"))))
+    write_history(state, ModelHistory(Ledger(Switch(1, "a", new, old, outcome=Outcome.HELD))))
     refused("Next", "custody")
     refused(OTHER[:16], "custody")
     remove_model("Org/Tiny")

@@ -113,7 +113,7 @@ def test_a_node_without_files_goes_on_with_the_model_of_its_mesh(tmp_path: Path,
             await mesh.remove(a)
             await mesh.remove(b)
             b = await mesh.add("b", None, 0.6, peers=(), listen=listen)
-            assert b.model_name == "m1"
+            assert b.shared.model_name == "m1"
             a = await mesh.add("a", models[0], 0.6, peers=())
             await mesh.settle()
             expected = await written_alone(models[0], [PROMPT], [GREEDY])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import torch
@@ -18,6 +18,7 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.mesh.table.events import Request
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.node import Node
@@ -54,7 +55,7 @@ def make_node(given: NodeSettings, speeds: SpeedSource | None = None, **options)
 def is_on_its_way(node: Node) -> bool:
     """Whether a node refuses requests for a reason that passes by itself."""
     try:
-        node.require_ready()
+        node.shared.require_ready()
     except NotReadyError:
         return not node.is_stopping and not (node.worker is not None and node.worker.custody.intake.problem)
     except MeshmoeError:
@@ -99,7 +100,7 @@ class TestMesh:
         self.nodes.pop()  # Others may be added meanwhile, and join through the first that is ready.
         with trio.fail_after(READY_TIMEOUT_S):
             await node.ready.wait()
-            while wait and not node.is_resting and is_on_its_way(node):
+            while wait and not node.shared.is_resting and is_on_its_way(node):
                 await trio.sleep(0.01)
         self.nodes.append(node)
         return node
@@ -149,10 +150,21 @@ def random_shares(count: int, seed: int) -> list[float]:
     return [min(1.0, weight / sum(weights) * total + 0.02) for weight in weights]
 
 
+@asynccontextmanager
+async def generating(node, request: GenerationRequest):
+    """Generate with a node's shared model, which must be ready, or with an engine or a loaded model."""
+    async with AsyncExitStack() as stack:
+        model = node
+        if isinstance(node, Node):
+            node.shared.require_ready()
+            model = await stack.enter_async_context(node.shared.table.use(Request(node.shared.current())))
+        yield await stack.enter_async_context(model.generate(request))
+
+
 async def written(node, prompt: tuple[int, ...], sampling: SamplingParams) -> list[tuple[int, float]]:
     """Token ids with their log probabilities: equal only if the logits were, to the last bit."""
     out = []
-    async with node.generate(GenerationRequest(prompt_ids=prompt, sampling=sampling)) as events:
+    async with generating(node, GenerationRequest(prompt_ids=prompt, sampling=sampling)) as events:
         async for event in events:
             if isinstance(event, TokenEvent):
                 out.append((event.token_id, event.logprob))

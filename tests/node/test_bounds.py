@@ -13,11 +13,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshmoe.core.errors import MeshmoeError, cause
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.core.token import parse_peer
-from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.state.security import Security
@@ -155,38 +153,23 @@ def test_other_programs_take_the_memory(tmp_path, model):
 
 
 @pytest.mark.slow
-def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_path, model, monkeypatch):
+def test_a_model_that_cannot_compute_any_more_is_loaded_again_and_its_node_stays(tmp_path, model, monkeypatch):
     """Otherwise requests would hang forever, and the node would go on offering its experts."""
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
-            second = make_node(settings(tmp_path, "second", model, 1.0, peers=(parse_peer(first.join_token()),)))
-            ended = []
-
-            async def live():
-                try:
-                    await second.run()
-                except Exception as error:
-                    ended.append(cause(error))
-
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(live)
-                with trio.fail_after(60):
-                    await second.ready.wait()
-                await mesh.settle(first, second)
-                engine = second.worker.engine
+            second = await mesh.add("second", model, 1.0)
+            await mesh.settle()
+            worker = second.worker
+            expected = await written(second, (1, 2, 3), GREEDY)
+            monkeypatch.setattr(worker.engine.compute.job_loop, "_read_inbox", lambda: 1 / 0)
+            with trio.fail_after(60), pytest.raises(MeshmoeError, match="try again"):
                 await written(second, (1, 2, 3), GREEDY)
-                monkeypatch.setattr(engine.compute.job_loop, "_read_inbox", lambda: 1 / 0)
-                with trio.fail_after(20), pytest.raises(MeshmoeError):
-                    await written(second, (1, 2, 3), GREEDY)
-                with trio.fail_after(20):
-                    while not ended:
-                        await trio.sleep(0.02)
-            assert isinstance(ended[0], ComputeError)
-            assert str(ended[0]) == (
-                "this node cannot compute any more (ZeroDivisionError: division by zero): start it again"
-            )
+            with trio.fail_after(60):
+                await second.shared.until(lambda: second.worker is not None and second.worker is not worker)
+            await mesh.settle()
+            assert await written(second, (1, 2, 3), GREEDY) == expected
             assert await written(first, (1, 2, 3), GREEDY)
 
     trio.run(main)

@@ -67,7 +67,7 @@ def test_nodes_without_files_fetch_what_they_need(tmp_path, model):
             await mesh.add("with-files", model, 0.7)
             bare = await mesh.add("bare", None, 0.5)
             await mesh.settle()
-            assert bare.model_name == "model"
+            assert bare.shared.model_name == "model"
             store = bare.model_source.source
             assert isinstance(store, PartialStore)
             assert set(bare.worker.pool.experts()) <= store.stored_experts()
@@ -93,7 +93,7 @@ def test_a_joining_node_outlasts_an_outage_of_its_only_peer(tmp_path, model, mon
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             await mesh.add("first", model, 1.0)
-            return (await mesh.add("bare", None, 0.5)).model_name
+            return (await mesh.add("bare", None, 0.5)).shared.model_name
 
     assert trio.run(main) == "model"
     assert failures == []
@@ -296,7 +296,7 @@ def test_a_member_that_starts_before_its_peer_keeps_trying(tmp_path, model, monk
                 await second.ready.wait()
                 while "first" not in second.network.membership.present():
                     await trio.sleep(0.02)
-            assert second.model_name == "model"
+            assert second.shared.model_name == "model"
 
             stranger = Contact(peer.addresses, key=bytes(32)) if given != "insecure" else Contact((("127.0.0.1", 1),))
             assert not is_returning(settings(tmp_path, "second", None, 1.0, peers=(stranger,), **options))

@@ -74,7 +74,7 @@ async def test_a_missing_model_is_reported_and_served_again_when_it_is_back(tiny
         chosen.rename(away)
         assert f"the files of chosen are missing from {chosen}" in await refused(tmp_path)
         away.rename(chosen)
-        assert (await restarted(mesh)).model_name == "chosen"
+        assert (await restarted(mesh)).shared.model_name == "chosen"
 
 
 @pytest.mark.slow
@@ -145,11 +145,11 @@ async def test_a_lone_node_serves_its_named_model_while_the_new_one_is_missing(t
         assert "the files of m2 are missing" in await refused(tmp_path)
         for _ in range(2):
             a = await restarted(mesh, first)
-            assert (a.model_name, read_history(tmp_path / "a").ledger.model) == ("m1", None)
+            assert (a.shared.model_name, read_history(tmp_path / "a").ledger.model) == ("m1", None)
             assert a.status().model_warning.startswith("the files of m2 were missing")
         away.rename(second)
         a = await restarted(mesh, first)
-        assert (a.model_name, a.status().model_warning) == ("m2", "")
+        assert (a.shared.model_name, a.status().model_warning) == ("m2", "")
     assert "serving m1, which --model names" in caplog.text
 
 
@@ -253,7 +253,7 @@ async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_
         of_first = tokens_of(await complete(client, "Org-First"))
         async with trio.open_nursery() as nursery, a.models.use(await a.models.select(None)):  # delays the switch
             nursery.start_soon(a.switcher.use, second)
-            await until(lambda: a.switcher.is_switching)
+            await until(lambda: a.shared.machine.is_changing)
             nursery.start_soon(ask, "default")
             nursery.start_soon(ask, "Org-First")
             await until(lambda: a.models.table.machine.waiting_count == 2)

@@ -21,7 +21,7 @@ def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path)
     unpack("format_2/state", tmp_path)
     history, custody = read_history(tmp_path / "a"), CustodyFile(tmp_path / "a")
     switch = history.ledger.decided
-    assert (switch.previous.name, switch.model.name, switch.by, switch.stage) == ("edge-12m", "t-qwen3", "a", "held")
+    assert (switch.previous.name, switch.model.name, switch.by, switch.outcome) == ("edge-12m", "t-qwen3", "a", "held")
     assert bundled_model_dir().name in [known.ref.name for known in history.models]
     assert custody.state.model_digest == switch.model.digest
     custody.turn_to(switch.previous.digest)

@@ -16,7 +16,7 @@ from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import Stored
-from meshmoe.mesh.switching.sleep import SleepReport
+from meshmoe.mesh.switching.target import RunnerReport
 from meshmoe.status.availability import Availability, HubAccess, OwnState, SwitchOff
 from meshmoe.status.schema import PeerStatus
 
@@ -57,7 +57,7 @@ def test_the_member_that_closed_nodes_talk_through_is_needed_unless_each_can_ser
 def sleeping(name, experts, capacity_bytes):
     stored = Stored(ExpertSet.of(ExpertId(0, index) for index in experts).bitmaps(), capacity_bytes)
     info = NodeInfo("starting", Endpoints("10.0.0.1", 7337), "test", DIGEST)
-    return NodeView(name, 1, info=info, stored=stored, sleep=SleepReport("asleep"))
+    return NodeView(name, 1, info=info, stored=stored, runner=RunnerReport(is_dormant=True))
 
 
 @given(st.lists(st.tuples(st.sets(st.integers(0, 3)), st.sampled_from([100, 250, 400])), min_size=2, max_size=4))

@@ -194,7 +194,7 @@ async def one_choice(request: Request) -> JsonResponse:
     choices: ModelChoices = request.app.state.choices
     status: NodeStatus = request.app.state.feed.status()
     if status.model is not None and name == status.model.name:
-        return JsonResponse(_of_served(status, status.model.context_tokens))
+        return JsonResponse(_of_served(status, status.model.context_tokens or status.model.model_context_tokens))
     found = resolve(name, await registry_of(request).shareable(), Match.FULL, among=has_files)
     model = found or recommended_model(name) or recommended_as(name)
     if model is None:

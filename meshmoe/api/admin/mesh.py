@@ -56,16 +56,15 @@ from meshmoe.status.schema import LeaveProgress, LocalModelStatus, NodeStatus
 
 async def list_models(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models``. The one that ``default`` means comes first."""
-    service: Node = request.app.state.service
     registry = registry_of(request)
     rows = await offered_models(request)
     if not registry.has_only_unshared and not any(row.shared for row in rows):
-        require_model(service, None)
+        require_model(registry.mesh, None)
     models = []
     for row in rows:
         models.append(_described(request, row))
-        if row.shared is not None and row.full_name == service.model_name:
-            models += [_model(request, name) for name in service.model_aliases]
+        if row.shared is not None and row.full_name == registry.mesh.model_name:
+            models += [_model(request, name) for name in registry.mesh.model_aliases]
     ids = [model["id"] for model in models] or [None]
     ends = {"first_id": ids[0], "last_id": ids[-1], "has_more": False}
     return JsonResponse({"object": "list", "data": models, **(ends if _is_anthropics(request) else {})})
@@ -73,11 +72,10 @@ async def list_models(request: Request) -> JsonResponse:
 
 async def one_model(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models/{id}``."""
-    service: Node = request.app.state.service
     name = request.path_params["name"]
     registry = registry_of(request)
     selection = await registry.select(name)
-    if selection.is_mesh_model and name in service.model_aliases and selection.name == service.model_name:
+    if selection.is_mesh_model and name in registry.mesh.model_aliases and selection.name == registry.mesh.model_name:
         return JsonResponse(_model(request, name))
     for row in await offered_models(request, searches=False):
         names = [row.full_name, *(copy.name for copy in row.copies)]
@@ -88,7 +86,7 @@ async def one_model(request: Request) -> JsonResponse:
 
 def _described(request: Request, row: ModelRow) -> dict[str, Any]:
     """Return a model's entry. If it is listed under a short name, ``meshmoe.full_name`` has that of the status."""
-    if row.shared is not None and row.full_name == request.app.state.service.model_name:
+    if row.shared is not None and row.full_name == registry_of(request).mesh.model_name:
         model = _model(request, row.name)
     elif row.shared is not None and not any(copy.context_tokens for copy in row.copies):
         model = _waiting_model(request, row.name)
@@ -133,9 +131,9 @@ def _waiting_model(request: Request, name: str) -> dict[str, Any]:
 
 
 def _model(request: Request, name: str) -> dict[str, Any]:
-    service: Node = request.app.state.service
-    model = _listed(request, name, service.started_s)
+    model = _listed(request, name, request.app.state.service.started_s)
     try:
+        service = registry_of(request).loaded_mesh_model()
         # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
         in_effect = resolve_settings(GenerationFields(), defaults_of(request), service).sampling
@@ -159,7 +157,7 @@ async def health(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     try:
         if registry_of(request).host is None:  # A program's own service has one model, which never sleeps.
-            service.require_ready()
+            registry_of(request).mesh.require_ready()
         elif (refusal := service.refusal()) is not None:
             raise copy.copy(refusal)
     except MeshmoeError as error:
@@ -317,7 +315,7 @@ async def mesh_model(request: Request) -> ASGIApp:
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
         raise RequestError("give either an absolute path or a name")
     service: Node = request.app.state.service
-    if service.waits_for_mesh:  # An unknown name would make the client download the model in vain.
+    if service.shared.waits_for_mesh:  # An unknown name would make the client download the model in vain.
         raise NotReadyError(
             f"node {service.settings.node} is away from its mesh: start another member to switch models"
         )

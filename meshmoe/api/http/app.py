@@ -7,7 +7,7 @@ from functools import cache, partial
 from hashlib import sha256
 from importlib import resources
 from importlib.resources.abc import Traversable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -74,6 +74,7 @@ from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.mesh.admission.status import TokenStatus
 from meshmoe.node.leaving import StartCheck
+from meshmoe.node.local.directory import CurrentModel
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
 from meshmoe.node.serving.key_usage import UsageBook
@@ -133,8 +134,8 @@ def build_app(
     app.state.downloads = {}
     app.state.choices = ModelChoices()
     app.state.tokenizers = WeakKeyDictionary()
-    # Anything that implements `ServedModel` can be served too, without local models.
-    app.state.models = getattr(service, "models", None) or ModelRegistry(service)
+    # Anything that implements `ServedModel` and `CurrentModel` can be served too, without local models.
+    app.state.models = getattr(service, "models", None) or ModelRegistry(cast("CurrentModel", service))
     app.state.models.handler = partial(serve_forwarded, app)
     host = app.state.models.host
     allows_pull = host is not None and host.settings.allow_pull

@@ -141,7 +141,7 @@ export class Card {
         await this.view.catalog.refresh();
         return this.view.dropNames(this);
       } catch (error) {
-        if (!error.message.includes("is being downloaded already")) throw error;
+        if (error.status !== 409) throw error;
       }
       this.showStep("Waiting for an earlier download of this model");
       await new Promise((resolve) => { setTimeout(resolve, RETRY_MS); });

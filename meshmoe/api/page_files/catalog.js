@@ -68,10 +68,12 @@ export function placeOf({ state, place, shared, nodes, needs, copies }, ownNode)
   const unavailable = state === "unavailable" && (needs.length ? `unavailable without ${needs.join(", ")}` : "not serving now");
   const loaded = copies.filter(({ memory_bytes: bytes }) => bytes)
     .map(({ node, memory_bytes: bytes }) => `loaded on ${node}, with ${size(bytes)} of memory`);
-  if (shared) return ["Shared by the mesh", unavailable || (loaded.length ? "" : SHARED_STATES[state]), ...loaded].filter(Boolean).join(" · ");
+  const cause = [shared, ...copies].find((one) => one?.unloaded_because)?.unloaded_because;
+  const unloaded = cause && !["loaded", "loading"].includes(state) && `unloaded because ${cause}`;
+  if (shared) return ["Shared by the mesh", unavailable || (loaded.length ? "" : SHARED_STATES[state]), ...loaded, unloaded].filter(Boolean).join(" · ");
   const here = { downloading: "Being downloaded", interrupted: "Partly downloaded" }[state] ?? (place === "peers" && "Parts from when the mesh shared it");
   const holders = nodes.length && `On ${nodes.map((node) => (node === ownNode ? "this machine" : node)).join(", ")}`;
-  const words = [here, holders, unavailable, ...loaded].filter(Boolean).join(" · ");
+  const words = [here, holders, unavailable, ...loaded, unloaded].filter(Boolean).join(" · ");
   return words.charAt(0).toUpperCase() + words.slice(1);
 }
 

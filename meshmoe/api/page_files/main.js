@@ -120,6 +120,7 @@ function health(status) {
   if (isSwitching(status)) return [`switching to ${status.switch.model}`, "warn"];
   if (!serving.ready) return [serving.reason || phase, "bad"];
   if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
+  if (phase !== "serving" && !(phase in RESTING)) return [`loading the model, ${nodes}`, "warn"];
   if (phase in RESTING) return [`ready, ${nodes}`, "good"];
   return [`serving, ${nodes}`, "good"];
 }

@@ -28,7 +28,7 @@ from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
 from meshmoe.library.matching import Copy, is_default, not_found, resolve
-from meshmoe.node.served_model import ServedModel
+from meshmoe.node.local.directory import CurrentModel
 
 
 async def read_request[Body: GenerationFields](request: Request, body_type: type[Body]) -> Body:
@@ -41,7 +41,7 @@ async def read_request[Body: GenerationFields](request: Request, body_type: type
     """
     body = decode_body(await request.body(), body_type)
     if state_of(request).lease is None:
-        require_model(request.app.state.service, body.model)
+        require_model(request.app.state.models.mesh, body.model)
     return body.with_reasoning(defaults_of(request).reasoning) if isinstance(body, ChatFields) else body
 
 
@@ -53,7 +53,7 @@ def defaults_of(request: Request) -> RequestDefaults:
     return own if sent is None else sent
 
 
-def require_model(service: ServedModel, name: str | None) -> None:
+def require_model(service: CurrentModel, name: str | None) -> None:
     """Check that ``name`` refers to the given model.
 
     Raises:

@@ -89,7 +89,7 @@ def _ollama_note(name: str, path: Path) -> str:
 @click.command()
 @socket_option
 def ps(socket_path: Path) -> None:
-    """List the models that are loaded, and the nodes that run them."""
+    """List the models that are loaded, and the nodes that run them. Say why others have been unloaded."""
     status = _status(socket_path)
     served = status.model if status.phase != "asleep" else None
     rows = []
@@ -108,11 +108,15 @@ def ps(socket_path: Path) -> None:
         click.echo("no model is loaded: the next request loads one")
     else:
         click.echo(addressed("no model is loaded yet: see `meshmoe status`"))
+    for row in inventory.list_models(status):
+        causes = [one.unloaded_because for one in (row.shared, *row.copies) if one is not None]
+        if row.state not in ("loaded", "loading") and (cause := next(filter(None, causes), "")):
+            click.echo(f"{row.name} was unloaded, because {cause}", err=True)
 
 
 def _running(name: str, size_bytes: int, tokens: int, nodes: list[str], until: str) -> dict[str, str]:
     size = format_size(size_bytes)
-    return {"NAME": name, "SIZE": size, "CONTEXT": str(tokens), "NODES": ", ".join(nodes), "UNTIL": until}
+    return {"NAME": name, "SIZE": size, "CONTEXT": str(tokens or "-"), "NODES": ", ".join(nodes), "UNTIL": until}
 
 
 def _may_sleep(status: NodeStatus) -> bool:

@@ -167,6 +167,7 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.library.needs import needs_of
     from meshmoe.node.arrival import Arrival
+    from meshmoe.node.local.usage import last_run
     from meshmoe.node.switch.driver import SwitchDriver
     from meshmoe.sharing.drivers.custody.file import CustodyFile
     from meshmoe.sharing.weights.source import load_for_node
@@ -187,7 +188,7 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
 
     async def load() -> None:
         last = CustodyFile(settings.state_dir).state
-        arrival = Arrival(settings, Unrecorded(settings, lambda: None))
+        arrival = Arrival(settings, Unrecorded(settings), last_run)
         await arrival.open_first_model(
             last.model_digest if last is not None else None,
             refuse_long_hashing,

@@ -274,6 +274,10 @@ def _health(status: NodeStatus) -> tuple[str, str]:
     if status.coverage is not None and not is_complete:  # Too little is missing to count as a slowdown.
         counts = f"{status.coverage.total - status.coverage.covered:,} of {plural(status.coverage.total, status.part)}"
         return f"degraded but serving: {nodes}; still loading {counts}", "yellow"
+    if status.phase != "serving" and not resting_note(status):
+        is_turn = status.switch is not None and status.switch.stage in ("draining", "loading")
+        step = f"changing to {status.switch.model}" if is_turn and status.switch else "loading the model"
+        return f"healthy: {nodes}, {step}; requests wait for it", "cyan"
     return f"healthy: {nodes}, {resting_note(status) or 'the whole model is loaded'}", "green"
 
 
@@ -287,8 +291,8 @@ def _model(model: ModelStatus | None) -> str:
         return "not known yet"
     size = format_size(model.expert_bytes_total + model.trunk_bytes)
     layers = plural(model.moe_layers, "layer" if model.dense else "MoE layer")
-    context = f"{model.context_tokens:,} tokens"
-    if model.context_tokens < model.model_context_tokens:
+    context = f"{model.context_tokens:,} tokens" if model.context_tokens else "not known until it is loaded"
+    if 0 < model.context_tokens < model.model_context_tokens:
         context += f", limited from {model.model_context_tokens:,} by the size of the KV cache"
     return f"{model.name} ({size}, {layers}, context {context})"
 

@@ -16,7 +16,8 @@ KEEP_ALIVE = "24h"
 
 _PAUSE_S = (8.0, 20.0)
 _ATTEMPT_S = 20.0
-_FELL_ASLEEP = " falls asleep\n"
+_FELL_ASLEEP = ", because it was "
+"""Part of the line that a node logs when a model has been idle or stopped."""
 
 
 class Sleeps:

@@ -44,7 +44,7 @@ from huggingface_hub import (
 from huggingface_hub.utils import build_hf_headers, parse_ratelimit_headers  # type: ignore[attr-defined]  # not listed
 from huggingface_hub.utils import logging as library_log
 
-from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
+from meshmoe.core.errors import CheckpointError, ConfigError, HubAccessError, UnknownModelError
 from meshmoe.model.files.names import LIBRARY_HOST
 
 logger = logging.getLogger(__name__)
@@ -219,7 +219,7 @@ def translate_errors(name: str) -> Iterator[None]:
     try:
         yield
     except errors.GatedRepoError:
-        raise CheckpointError(f"{name} is gated: accept its terms on its page, then {_ACCESS_ADVICE}") from None
+        raise HubAccessError(f"{name} is gated: accept its terms on its page, then {_ACCESS_ADVICE}") from None
     except errors.RepositoryNotFoundError:
         raise UnknownModelError(
             f"there is no model {name} on the hub, or it is private: if so, {_ACCESS_ADVICE}. "
@@ -233,9 +233,9 @@ def translate_errors(name: str) -> Iterator[None]:
         answer = getattr(error, "response", None)
         if answer is not None and answer.status_code in (401, 403) and not name.startswith(f"{LIBRARY_HOST}/"):
             if get_token():
-                raise CheckpointError(f"the hub denies this token access to {name}: {_ACCESS_ADVICE}") from None
+                raise HubAccessError(f"the hub denies this token access to {name}: {_ACCESS_ADVICE}") from None
             reported = " ".join((getattr(error, "server_message", None) or answer.reason_phrase).split())[:200]
-            raise CheckpointError(
+            raise HubAccessError(
                 f"the hub, or a proxy, refuses {name} ({reported}): if it is private, {_ACCESS_ADVICE}"
             ) from None
         wait_s = _retry_after_s(answer) if answer is not None else None
@@ -248,7 +248,8 @@ def translate_errors(name: str) -> Iterator[None]:
             reason = f"{server} cannot be reached ({error})"
         else:
             reason = " ".join(str(error).split())[:200]
-        raise CheckpointError(f"{name} cannot be fetched now: {reason}: try again to resume the download") from None
+        kind = HubAccessError if isinstance(error, httpx2.ProxyError) else CheckpointError
+        raise kind(f"{name} cannot be fetched now: {reason}: try again to resume the download") from None
     except RecursionError:  # huggingface_hub decodes the answers itself.
         reason = "the hub's answer is nested too deeply"
         raise CheckpointError(f"{name} cannot be fetched now: {reason}: {PROXY_ADVICE}") from None

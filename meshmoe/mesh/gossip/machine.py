@@ -54,7 +54,7 @@ from meshmoe.mesh.gossip.messages import (
 from meshmoe.mesh.gossip.store import Replica, Store, View
 from meshmoe.mesh.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
-from meshmoe.mesh.switching.sleep import SleepReport
+from meshmoe.mesh.switching.target import RunnerReport
 
 _PART_BYTES_MIN = 1024
 """With less budget than this, a message is postponed instead of being split into tiny ones."""
@@ -240,7 +240,7 @@ class Gossip:
                 self._store.write(key, data)
             leaving = isinstance(value, NodeInfo) and value.state == "leaving"
             needs_haste = needs_haste or leaving or isinstance(value, Plan)
-            has_moved = has_moved or isinstance(value, Holdings | Claims | Ledger | SwitchReport | SleepReport)
+            has_moved = has_moved or isinstance(value, Holdings | Claims | Ledger | SwitchReport | RunnerReport)
         if needs_haste if urgent is None else urgent:
             self._push_at_once()
         elif has_moved and urgent is None:
@@ -270,7 +270,7 @@ class Gossip:
         """Begin a new session, with the entries that a node has even without a model."""
         own = self.view.nodes[self._own.node]
         self._store.start_session()
-        for value in (own.info and own.info.without_weights(), own.sleep):
+        for value in (own.info and own.info.without_weights(), own.runner):
             if value is not None:
                 self._store.write(key_of(value), pack(value))
 

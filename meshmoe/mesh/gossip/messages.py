@@ -40,7 +40,7 @@ from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
-from meshmoe.mesh.switching.sleep import SleepReport
+from meshmoe.mesh.switching.target import RunnerReport, Unloading
 
 VALUE_BYTES_MAX = 8192
 """Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
@@ -391,6 +391,7 @@ class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
     """Whether neither the owner nor the tag of its name may be left out."""
     precedes_shared: bool = False
     """Whether it is Ollama's, and the mesh shares its weights without its Modelfile. It then keeps its name."""
+    unloading: Unloading | None = None
 
 
 class LocalModels(msgspec.Struct, frozen=True, array_like=True):
@@ -442,7 +443,7 @@ type Value = (
     | LocalModels
     | Ledger
     | SwitchReport
-    | SleepReport
+    | RunnerReport
     | Grouping
     | KvEpoch
     | Stored
@@ -464,7 +465,7 @@ _SINGLE: dict[str, type[Value]] = {
     "group": Grouping,
     "damage": KvEpoch,
     "switch": SwitchReport,
-    "sleep": SleepReport,
+    "runner": RunnerReport,
     "stored": Stored,
     "waiting": Waiting,
     "absent": Absent,
@@ -496,7 +497,7 @@ def is_of_model(key: str) -> bool:
 
 def is_of_session(key: str) -> bool:
     """Return whether an entry is void once its owner has closed its shared model."""
-    return key in ("node", "sleep") or is_of_model(key)
+    return key in ("node", "runner") or is_of_model(key)
 
 
 def pack(value: Value) -> bytes:

@@ -20,7 +20,7 @@ from meshmoe.mesh.gossip.reach import are_linked, connected_parts
 from meshmoe.mesh.gossip.store import NodeView, reaches_of
 from meshmoe.mesh.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
-from meshmoe.mesh.switching.sleep import SleepReport
+from meshmoe.mesh.switching.target import RunnerReport
 
 FORGET_AFTER_S = 30 * 24 * 3600
 
@@ -55,7 +55,7 @@ def is_dormant(view: NodeView) -> bool:
 
 def cannot_wake(view: NodeView) -> bool:
     """Return whether a sleeping node is unable to load the model, so that it offers neither experts nor capacity."""
-    return view.sleep is not None and view.sleep.cannot_wake
+    return view.runner is not None and view.runner.cannot_wake
 
 
 def capacity_of(view: NodeView) -> int:
@@ -72,18 +72,14 @@ def can_page(view: NodeView) -> bool:
     return view.info is not None and view.info.maps
 
 
-def sleep_reports(views: Views, me: NodeId, digest: str | None) -> dict[NodeId, SleepReport]:
-    """Return the reports of the peers that take part in serving the model with a digest, or are about to.
-
-    One that has yet to follow a switch counts as waking. One that is leaving counts only if it has the model loaded.
-    """
+def runner_reports(views: Views, me: NodeId, digest: str | None) -> dict[NodeId, RunnerReport]:
+    """Return the peers' reports. One that is leaving counts only while it has the model with this digest loaded."""
     reports = {}
     for node, view in views.items():
-        if node == me or view.info is None or view.sleep is None:
+        if node == me or view.info is None or (report := view.runner) is None:
             continue
-        has_other_model = digest is not None and view.info.model_digest not in (None, digest)
-        if view.info.state != "leaving" or not (has_other_model or view.sleep.stage == "asleep"):
-            reports[node] = replace(view.sleep, stage="waking", cannot_wake=False) if has_other_model else view.sleep
+        if view.info.state != "leaving" or (report.model == digest and report.state in ("open", "drained")):
+            reports[node] = report
     return reports
 
 
@@ -92,9 +88,8 @@ def switch_reports(views: Views, me: NodeId, ledger: Ledger) -> dict[NodeId, Swi
     is_turn = ledger.preparing is not None and ledger.preparing.is_turn
     reports = {}
     for node, view in views.items():
-        info = view.info
-        is_leaving = info is not None and info.state == "leaving"
-        is_fetching = info is not None and info.model_digest is None and view.sleep and view.sleep.stage == "starting"
+        is_leaving = view.info is not None and view.info.state == "leaving"
+        is_fetching = view.runner is not None and view.runner.lacks_trunk and not view.runner.is_dormant
         if node != me and not is_leaving and not (is_turn and is_fetching):
             reports[node] = view.switch
     return reports

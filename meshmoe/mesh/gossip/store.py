@@ -62,7 +62,7 @@ from meshmoe.mesh.gossip.reach import Reach, Reaches
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
-from meshmoe.mesh.switching.sleep import SleepReport
+from meshmoe.mesh.switching.target import RunnerReport
 
 
 class _Presence(msgspec.Struct, frozen=True):
@@ -451,7 +451,7 @@ class NodeView(msgspec.Struct, frozen=True):
         stored: The experts on its disk; None if it does not report them.
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
-        sleep: Its part in letting the shared model sleep.
+        runner: Its part in loading and unloading the shared model.
         usage: What each person has used of it.
         deletions: The deleted chats that it lists for the mesh.
         waiting: Its parts of the shared models that wait for their turn.
@@ -477,7 +477,7 @@ class NodeView(msgspec.Struct, frozen=True):
     stored: Stored | None = None
     absent: Absent | None = None
     reach: Reach | None = None
-    sleep: SleepReport | None = None
+    runner: RunnerReport | None = None
     usage: Usage | None = None
     deletions: Deletions | None = None
     waiting: Waiting | None = None
@@ -498,12 +498,12 @@ class NodeView(msgspec.Struct, frozen=True):
         """Whether it answers for its own models."""
         if self.info is None:
             return False
-        return self.info.state == "serving" or (self.info.state == "starting" and self.sleep is not None)
+        return self.info.state == "serving" or (self.info.state == "starting" and self.runner is not None)
 
     @property
     def is_resting(self) -> bool:
         """Whether it has started, and has no shared model or lets that sleep. Its ``info`` says ``starting`` then."""
-        return self.takes_requests and self.sleep is not None and self.sleep.stage in ("empty", "asleep")
+        return self.takes_requests and self.runner is not None and self.runner.is_resting
 
 
 def reaches_of(views: Mapping[NodeId, NodeView]) -> Reaches:
@@ -646,8 +646,8 @@ class View:
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Waiting():
                 changed = msgspec.structs.replace(shown, waiting=value)
-            case SleepReport():
-                changed = msgspec.structs.replace(shown, sleep=value)
+            case RunnerReport():
+                changed = msgspec.structs.replace(shown, runner=value)
             case Links():
                 links = {NodeId(link.peer): link for link in value.links}
                 changed = msgspec.structs.replace(shown, links=MappingProxyType(links))
@@ -679,7 +679,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "models": {"models": ()},
     "ledger": {"ledger": None},
     "switch": {"switch": None},
-    "sleep": {"sleep": None},
+    "runner": {"runner": None},
     "group": {"group": None},
     "damage": {"damage": None},
     "stored": {"stored": None},

@@ -1,1 +1,4 @@
-"""How a mesh changes its model without a leader. No I/O: `records` has the shared state, `machine` the protocol."""
+"""How a mesh chooses its model without a leader. It does no I/O.
+
+`target` has the record of which model should be loaded, `records` the switches, and `machine` their protocol.
+"""

@@ -4,10 +4,12 @@
                 share of the experts to its disk, and loads the trunk on trial.
       -> refused     by any node: too little memory, a node cannot load the model, weights are missing, or no progress
       -> loading     by any node that sees every present node ready, and every expert on some node's disk
-    loading     Each node stops accepting requests. When no node has any running, each closes the old model and opens
-                the new one. The old weights and claims stay on disk.
+    loading     The decision has changed the mesh's `meshmoe.mesh.switching.target.Target`, so the nodes drain and close
+                the old model, and open the new one. The old weights and claims stay on disk.
       -> reverted    by any node that cannot load the model, or sees that the mesh cannot hold it: all return
       -> held        by any node that sees every expert in some node's memory
+
+No stage is stored: it follows from whether the switch has been decided, and from its outcome.
 
 A model that no node has is first proposed for download. Each node then gets a part of it from the hub, after which the
 proposer knows its digest, and proposes it as above.
@@ -35,8 +37,10 @@ from meshmoe.mesh.memory.division import missing_bytes
 from meshmoe.mesh.switching.records import (
     NO_MODEL,
     TEXT_CHARS_MAX,
+    Failure,
     Ledger,
     ModelRef,
+    Outcome,
     Preparation,
     SharedRef,
     Switch,
@@ -56,19 +60,14 @@ class SwitchConfig:
         revert_s: How long the mesh must be unable to hold the new model before it returns to the old one. With more, a
             node that crashed has longer to come back, but requests wait for longer.
         stall_s: How long a switch may make no visible progress. It must cover loading a large trunk on a slow machine.
-        drain_s: How long running requests may delay the switch. New requests wait meanwhile.
     """
 
     refuse_s: float = 5.0
     revert_s: float = 30.0
     stall_s: float = 300.0
-    drain_s: float = 300.0
 
 
 DEFAULT = SwitchConfig()
-
-FILES_MISSING = "no running node has"
-"""Begins each reason to refuse that a download would remove."""
 
 
 # -- events ------------------------------------------------------------------------------------------------------------
@@ -150,11 +149,7 @@ class Failed:
 
     switch: SwitchId
     reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Drained:
-    """This node's last request has ended after `Admit` stopped new ones."""
+    outcome: Outcome = Outcome.FAILED
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,12 +159,12 @@ class Coverage:
     Attributes:
         progress: Any value that changes while the node fetches or loads.
         complete: Whether every expert is in some node's memory.
-        obstacle: Why the present nodes can never hold all experts, or empty if they may.
+        obstacle: Why the present nodes can never hold all experts, or None if they may.
     """
 
     progress: object
     complete: bool = False
-    obstacle: str = ""
+    obstacle: Failure | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +173,7 @@ class Wake:
 
 
 type SwitchEvent = (Propose | MakeDefault | Unshare | LedgerReceived | PeersChanged | ModelDropped) | (
-    ModelChosen | Prepared | Downloaded | Failed | Drained | Coverage | Wake
+    ModelChosen | Prepared | Downloaded | Failed | Coverage | Wake
 )
 
 
@@ -207,19 +202,7 @@ class Fetch:
     experts: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Admit:
-    """Start or stop accepting requests. After stopping, report `Drained`."""
-
-    requests: bool
-
-
-@dataclass(frozen=True, slots=True)
-class ChangeModel:
-    """Close this node's model, failing any requests that remain, report `ModelDropped`, and open the ledger's."""
-
-
-type SwitchEffect = Share | Prepare | Fetch | Admit | ChangeModel
+type SwitchEffect = Share | Prepare | Fetch
 
 
 class _Timer:
@@ -264,21 +247,22 @@ class SwitchMachine:
         self._preparation: Preparation | None = None
         self._coverage = Coverage(progress=0)
         self._fetching = False
-        self._draining = False
-        self._drained = False
-        self._is_changing = False
         self._shared = None
         config = self._config
         self._unfit = _Timer(config.refuse_s)
         self._prepare_stalled = _Timer(config.stall_s)
         self._unheld = _Timer(config.revert_s)
         self._load_stalled = _Timer(config.stall_s)
-        self._drain = _Timer(config.drain_s)
 
     @property
     def report(self) -> SwitchReport:
         """This node's own report."""
-        return SwitchReport(self._model_digest, self._drained, self._preparation)
+        return SwitchReport(self._model_digest, self._preparation)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this node has chosen another model than the ledger names."""
+        return self._model_digest is not None and not self._has_right_model()
 
     def preparations(self) -> dict[NodeId, Preparation | None]:
         """Return each present node's progress on the current proposal by name, or None if it has reported none."""
@@ -286,17 +270,9 @@ class SwitchMachine:
         found = {node: report.preparation if report is not None else None for node, report in sorted(reports.items())}
         return {node: one if one is not None and one.switch == self._preparing else None for node, one in found.items()}
 
-    def busy_nodes(self) -> list[NodeId]:
-        """Return the present nodes that may still have requests running on this node's model."""
-        return [
-            node
-            for node, report in sorted({**self.peers, self._node: self.report}.items())
-            if report is not None and report.model_digest == self._model_digest and not report.drained
-        ]
-
     def next_deadline(self) -> float:
         """When to `Wake` next."""
-        timers = self._unfit, self._prepare_stalled, self._unheld, self._load_stalled, self._drain
+        timers = self._unfit, self._prepare_stalled, self._unheld, self._load_stalled
         return min(timer.due_s for timer in timers)
 
     def handle(self, event: SwitchEvent, now: float) -> list[SwitchEffect]:
@@ -308,7 +284,6 @@ class SwitchMachine:
         self._follow_proposal(out)
         self._judge_proposal(now, out)
         self._follow_proposal(out)
-        self._follow_decision(now, out)
         share = Share(self.ledger, self.report)
         if share != self._shared:
             self._shared = share
@@ -331,7 +306,7 @@ class SwitchMachine:
                 number = max(wall_ms, self.ledger.last_id[0] + 1)
                 self.ledger = self.ledger.without((number, self._node), model)
                 if self.ledger.model_digest in (None, model.digest):
-                    self._record(Ledger(Switch(number, self._node, NO_MODEL, model, stage="held")))
+                    self._record(Ledger(Switch(number, self._node, NO_MODEL, model, outcome=Outcome.HELD)))
             case LedgerReceived(ledger):
                 self._record(ledger)
             case PeersChanged(reports):
@@ -343,10 +318,8 @@ class SwitchMachine:
             case Prepared(preparation):
                 if preparation.switch == self._preparing:
                     self._preparation = preparation
-            case Failed(switch, reason):
-                self._fail(switch, reason)
-            case Drained():
-                self._drained = self._draining
+            case Failed(switch, reason, outcome):
+                self._fail(switch, reason, outcome)
             case Coverage():
                 self._coverage = event
             case Wake():
@@ -355,12 +328,12 @@ class SwitchMachine:
     def _record(self, ledger: Ledger) -> None:
         self.ledger = self.ledger.merged(ledger)
 
-    def _fail(self, switch: SwitchId, reason: str) -> None:
+    def _fail(self, switch: SwitchId, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
         failure = reason if len(reason) <= TEXT_CHARS_MAX else f"{reason[:90]} ... {reason[95 - TEXT_CHARS_MAX :]}"
         if (proposed := self.ledger.preparing) is not None and proposed.id == switch:
-            self._record(Ledger(proposed=replace(proposed, stage="refused", failure=failure)))
+            self._record(Ledger(proposed=replace(proposed, outcome=outcome, failure=failure)))
         elif (decided := self.ledger.loading) is not None and decided.id == switch:
-            self._record(Ledger(replace(decided, stage="reverted", failure=failure)))
+            self._record(Ledger(replace(decided, outcome=outcome, failure=failure)))
 
     # -- before the decision -------------------------------------------------------------------------------------------
 
@@ -384,20 +357,20 @@ class SwitchMachine:
         reported = {node: one for node, one in everyone.items() if one is not None}
         late = [node for node, one in everyone.items() if one is None or not one.ready]
         all_reported = len(reported) == len(everyone)
-        obstacle = obstacle_to(proposal.model, reported, forced=proposal.forced) if all_reported else ""
+        obstacle = obstacle_to(proposal.model, reported, forced=proposal.forced) if all_reported else None
         if proposal.is_download and all_reported:
             obstacle = _obstacle_to_download(proposal, reported) or obstacle
         if proposal.is_turn and all_reported and _suffice_with_trunks(proposal, reported):
             late = []
-        if self._unfit.has_lasted(True if obstacle else None, now):
-            self._fail(proposal.id, obstacle)
-        elif self._prepare_stalled.has_lasted(reported, now):
-            self._fail(proposal.id, obstacle or f"no progress for {self._config.stall_s:.0f} s on {', '.join(late)}")
+        if self._unfit.has_lasted(True if obstacle else None, now) or self._prepare_stalled.has_lasted(reported, now):
+            stall = Failure(Outcome.FAILED, f"no progress for {self._config.stall_s:.0f} s on {', '.join(late)}")
+            outcome, text = obstacle or stall
+            self._fail(proposal.id, text, outcome)
         elif obstacle or not all_reported:
             return
         elif not late and not proposal.is_download:
             previous = self.ledger.model or proposal.previous
-            decided = replace(proposal, stage="loading", previous=previous, previous_may_sleep=self.ledger.may_sleep)
+            decided = replace(proposal, previous=previous, previous_may_sleep=self.ledger.may_sleep)
             self._record(Ledger(decided))
         elif not self._fetching:
             self._fetching = True
@@ -414,9 +387,9 @@ class SwitchMachine:
         coverage = self._coverage
         if switch is not None and self._has_right_model():
             if coverage.complete:
-                self._record(Ledger(replace(switch, stage="held")))
-            elif self._unheld.has_lasted(switch.id if coverage.obstacle else None, now):
-                self._fail(switch.id, coverage.obstacle)
+                self._record(Ledger(replace(switch, outcome=Outcome.HELD)))
+            elif self._unheld.has_lasted(switch.id if coverage.obstacle else None, now) and coverage.obstacle:
+                self._fail(switch.id, coverage.obstacle.text, coverage.obstacle.outcome)
             elif self._load_stalled.has_lasted((switch.id, coverage.progress), now):
                 self._fail(switch.id, f"loading made no progress for {self._config.stall_s:.0f} s on {self._node}")
             else:
@@ -429,22 +402,7 @@ class SwitchMachine:
         decided = self.ledger.decided
         model = self.ledger.model
         if decided is not None and model is not None and self.ledger.serves_unshared:
-            self._record(Ledger(Switch(decided.number + 1, decided.by, NO_MODEL, model, stage="held")))
-
-    def _follow_decision(self, now: float, out: list[SwitchEffect]) -> None:
-        """Give up the wrong model, once no node has a request that may need this node's experts."""
-        if self._is_changing:
-            return
-        outdated = self._model_digest is not None and not self._has_right_model()
-        if outdated != self._draining:
-            self._draining = outdated
-            self._drained = False
-            out.append(Admit(requests=not outdated))
-        overdue = self._drain.has_lasted(True if outdated else None, now)
-        if outdated and (overdue or not self.busy_nodes()):
-            self._is_changing = True
-            self._drain.has_lasted(None, now)
-            out.append(ChangeModel())
+            self._record(Ledger(Switch(decided.number + 1, decided.by, NO_MODEL, model, outcome=Outcome.HELD)))
 
 
 def _suffice_with_trunks(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> bool:
@@ -454,34 +412,37 @@ def _suffice_with_trunks(proposal: Switch, nodes: Mapping[NodeId, Preparation]) 
     return are_ready and not obstacle_to(proposal.model, equipped, forced=proposal.forced)
 
 
-def _obstacle_to_download(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> str:
+def _obstacle_to_download(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> Failure | None:
     model = proposal.model
     if proposal.by not in nodes:
-        return f"{proposal.by} has gone away: repeat the command to resume the download"
+        return Failure(Outcome.FAILED, f"{proposal.by} has gone away: repeat the command to resume the download")
     disks = [model.expert_bytes_total if one.disk_bytes is None else one.disk_bytes for one in nodes.values()]
     if sum(disks) >= model.expert_bytes_total:
-        return ""
+        return None
     lacking_bytes = (model.expert_bytes_total - sum(disks)) * model.expert_file_bytes // model.expert_bytes_total
-    return f"the nodes' disks lack {format_size(lacking_bytes)} for it: free some space, or add a machine"
+    words = f"the nodes' disks lack {format_size(lacking_bytes)} for it: free some space, or add a machine"
+    return Failure(Outcome.FAILED, words)
 
 
-def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced: bool) -> str:
-    """Return why some nodes cannot serve a model, or an empty string if nothing speaks against it yet.
+def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced: bool) -> Failure | None:
+    """Return why some nodes cannot serve a model, or None if nothing speaks against it yet.
 
     If it is ``forced``, their memory is not checked.
     """
     lacking_bytes = missing_bytes((one.capacity_bytes for one in nodes.values()), model.needs)
     if lacking_bytes and not forced:
-        return (
+        return Failure(
+            Outcome.NO_CAPACITY,
             f"it needs {format_size(model.expert_bytes_total)} of capacity, and the mesh has "
-            f"{format_size(model.expert_bytes_total - lacking_bytes)}: start another node, or raise --capacity"
+            f"{format_size(model.expert_bytes_total - lacking_bytes)}: start another node, or raise --capacity",
         )
     if not any(one.has_trunk for one in nodes.values()):
-        return f"{FILES_MISSING} its files"
+        return Failure(Outcome.NO_FILES, "no running node has its files")
     by_arithmetic = {one.arithmetic: node for node, one in nodes.items() if one.arithmetic}
     if len(by_arithmetic) > 1:
         one, other = list(by_arithmetic.values())[:2]
-        return f"{one} and {other} would compute it differently: give them the same --dtype, --decode and release"
+        words = f"{one} and {other} would compute it differently: give them the same --dtype, --decode and release"
+        return Failure(Outcome.FAILED, words)
     if all(one.ready for one in nodes.values()) and (missing := missing_experts(nodes.values(), model).bit_count()):
-        return f"{FILES_MISSING} {missing} of its {model.experts} experts"
-    return ""
+        return Failure(Outcome.NO_FILES, f"no running node has {missing} of its {model.experts} experts")
+    return None

@@ -6,7 +6,8 @@ nodes that have received the same records agree, in whatever order and however o
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from enum import StrEnum
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -25,11 +26,21 @@ TEXT_CHARS_MAX = 200
 type Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 type Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 
-type Stage = Literal["preparing", "refused", "loading", "reverted", "held"]
 
-_STAGES: tuple[Stage, ...] = ("preparing", "refused", "loading", "reverted", "held")
-"""Of two records of one switch, the later stage wins. ``held`` beats ``reverted``, because the previous model may be
-deleted as soon as any node has seen the new one fully held."""
+class Outcome(StrEnum):
+    """How a switch has ended."""
+
+    HELD = "held"
+    NO_CAPACITY = "capacity"
+    NO_FILES = "files"
+    FAILED = "failed"
+
+
+class Failure(NamedTuple):
+    """Why a switch cannot succeed: the kind, which code may test, and the words for the user."""
+
+    outcome: Outcome
+    text: str
 
 
 class ModelRef(msgspec.Struct, frozen=True, array_like=True):
@@ -98,8 +109,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         model: The model to switch to.
         previous: The model to return to if the switch fails.
         forced: Whether the check of the mesh's memory is skipped.
-        stage: ``preparing`` and ``refused`` come before the decision, and the other stages after it.
-        failure: Why the switch was refused or reverted.
+        outcome: How it has ended; None while it is in progress.
+        failure: The words for an outcome that is a failure.
         may_sleep: Whether the model sleeps when it is idle.
         previous_may_sleep: The same for the previous model.
         is_turn: Whether a request has asked for a model that is shared already. No weights move then.
@@ -112,7 +123,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     model: ModelRef
     previous: ModelRef
     forced: bool = False
-    stage: Stage = "preparing"
+    outcome: Outcome | None = None
     failure: Text = ""
     may_sleep: bool = False
     previous_may_sleep: bool = False
@@ -121,13 +132,21 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def id(self) -> SwitchId:
-        """Identifies the switch through all its stages."""
+        """Identifies the switch from its proposal to its end."""
         return self.number, self.by
 
     @property
     def rank(self) -> tuple[SwitchId, int, bytes]:
-        """The order in which records replace each other. The encoding breaks ties, such as two reasons to refuse."""
-        return self.id, _STAGES.index(self.stage), msgspec.msgpack.encode(self)
+        """The order in which records replace each other. The encoding breaks ties, such as two reasons to refuse.
+
+        ``held`` beats a failure, because the previous model may be deleted once any node has seen the new one held.
+        """
+        return self.id, {None: 0, Outcome.HELD: 2}.get(self.outcome, 1), msgspec.msgpack.encode(self)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it was refused before its decision, or reverted after it."""
+        return self.outcome not in (None, Outcome.HELD)
 
 
 class SharedRef(msgspec.Struct, frozen=True, array_like=True):
@@ -172,11 +191,9 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     sharings: tuple[Sharing, ...] = ()
 
     def __post_init__(self) -> None:
-        """Validate the stages. msgspec also calls this when it decodes."""
-        if self.decided is not None and self.decided.stage in ("preparing", "refused"):
-            raise ValueError("a decided switch cannot be preparing or refused")
-        if self.proposed is not None and self.proposed.stage not in ("preparing", "refused"):
-            raise ValueError("a proposed switch must be preparing or refused")
+        """Validate the proposal. msgspec also calls this when it decodes."""
+        if self.proposed is not None and self.proposed.outcome == Outcome.HELD:
+            raise ValueError("a switch cannot be held before it is decided")
         if self.proposed is not None and self.proposed.model.experts > EXPERTS_MAX:
             raise ValueError("the proposed model has too many experts")
 
@@ -200,7 +217,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         found = list(self.sharings)
         if (switch := self.decided) is not None:
             found.append(Sharing(_FIRST, switch.previous.digest, SharedRef(switch.previous, switch.previous_may_sleep)))
-            if switch.stage == "held" and not switch.is_turn:
+            if switch.outcome == Outcome.HELD and not switch.is_turn:
                 found.append(Sharing(switch.id, switch.model.digest, SharedRef(switch.model, switch.may_sleep)))
         return [one for one in found if one.digest != NO_MODEL.digest]
 
@@ -221,8 +238,8 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         """The models that take turns, the default one first. Empty if no switch has been decided."""
         models = [one.model for one in self._listed() if one.model is not None]
         if (switch := self.decided) is not None:
-            is_chosen = switch.stage == "loading" and not switch.is_turn
-            models.insert(0 if is_chosen else len(models), SharedRef(self._outcome, self.may_sleep))
+            is_chosen = switch.outcome is None and not switch.is_turn
+            models.insert(0 if is_chosen else len(models), SharedRef(self._chosen, self.may_sleep))
         by_name: dict[str, SharedRef] = {}
         for one in models:  # A new revision replaces the model of its name, unless that is still the current one.
             is_known = any(one.ref.digest == other.ref.digest for other in by_name.values())
@@ -251,24 +268,24 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     @property
     def model(self) -> ModelRef | None:
         """The model that the mesh should serve. None if no switch has succeeded, so that it is as it began."""
-        return None if self.decided is None or self.model_digest == NO_MODEL.digest else self._outcome
+        return None if self.decided is None or self.model_digest == NO_MODEL.digest else self._chosen
 
     @property
     def model_digest(self) -> str | None:
         """The digest that every node must have, which may be that of `NO_MODEL`. None if no switch has been decided."""
-        return None if self.decided is None else self._outcome.digest
+        return None if self.decided is None else self._chosen.digest
 
     @property
-    def _outcome(self) -> ModelRef:
+    def _chosen(self) -> ModelRef:
         assert self.decided is not None
-        return self.decided.previous if self.decided.stage == "reverted" else self.decided.model
+        return self.decided.previous if self.decided.has_failed else self.decided.model
 
     @property
     def may_sleep(self) -> bool:
         """Whether `model` was shared on the terms that it sleeps when it is idle."""
         if self.decided is None:
             return False
-        return self.decided.previous_may_sleep if self.decided.stage == "reverted" else self.decided.may_sleep
+        return self.decided.previous_may_sleep if self.decided.has_failed else self.decided.may_sleep
 
     @property
     def waiting_models(self) -> list[ModelRef]:
@@ -278,17 +295,27 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     @property
     def preparing(self) -> Switch | None:
         """The proposal that nodes are preparing for, if there is one."""
-        return self.proposed if self.proposed is not None and self.proposed.stage == "preparing" else None
+        return self.proposed if self.proposed is not None and self.proposed.outcome is None else None
 
     @property
     def loading(self) -> Switch | None:
         """The decided switch, while the mesh does not hold its model fully yet."""
-        return self.decided if self.decided is not None and self.decided.stage == "loading" else None
+        return self.decided if self.decided is not None and self.decided.outcome is None else None
 
     @property
     def latest(self) -> Switch | None:
         """The most recent switch, at whatever stage."""
         return self.proposed or self.decided
+
+    def find(self, switch: SwitchId) -> Switch | None:
+        """Return a switch, unless a later one has replaced it."""
+        return next((one for one in (self.decided, self.proposed) if one is not None and one.id == switch), None)
+
+    def stage_of(self, switch: Switch) -> str:
+        """Name the stage of one of the ledger's two switches; see `meshmoe.mesh.switching.machine`."""
+        if switch == self.proposed:
+            return "refused" if switch.has_failed else "preparing"
+        return "reverted" if switch.has_failed else switch.outcome or "loading"
 
     def needed(self) -> set[str]:
         """Return the digests of the models whose weights must be kept: the mesh's, and both sides of a switch."""
@@ -350,10 +377,8 @@ class SwitchReport(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         model_digest: The model of the node's current run, if that is known.
-        drained: Whether it has stopped accepting requests for that model, and has none running.
         preparation: Its progress on the current proposal.
     """
 
     model_digest: Digest | None = None
-    drained: bool = False
     preparation: Preparation | None = None

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.switching.sleep import SleepReport, SleepStage
+from meshmoe.mesh.switching.records import SwitchId
+from meshmoe.mesh.switching.target import Reason, RunnerReport, Unloading
 
 
 class ModelKey(Protocol):
@@ -72,6 +73,7 @@ class Stopped:
     """A model is to close as soon as it is idle: a user has asked for that, or its files are gone."""
 
     key: ModelKey
+    reason: Reason = Reason.STOPPED
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,22 @@ class NeedsVram:
     key: ModelKey
 
 
+class ModelMemory(NamedTuple):
+    """The memory of an open model.
+
+    Attributes:
+        booked_bytes: The RAM that it has taken or has been promised.
+        vram_bytes: Its memory on GPUs.
+        lendable_bytes: The RAM that its KV cache could still give up for a small model.
+        lent_bytes: The RAM that it has given up.
+    """
+
+    booked_bytes: int
+    vram_bytes: int = 0
+    lendable_bytes: int = 0
+    lent_bytes: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Measured:
     """The answer to `Measure`.
@@ -103,15 +121,13 @@ class Measured:
     Attributes:
         free_bytes: The RAM that is free, less what the open local models may still take.
         promised_bytes: The part of it that the shared model may still take.
-        booked_bytes: The RAM that the open models have taken or have been promised.
-        vram_bytes: The memory that the open models take on GPUs.
+        models: The accounts of the open models.
         is_limited: Whether ``--memory`` limits what is free.
     """
 
     free_bytes: int
     promised_bytes: int = 0
-    booked_bytes: Mapping[ModelKey, int] = field(default_factory=dict)
-    vram_bytes: Mapping[ModelKey, int] = field(default_factory=dict)
+    models: Mapping[ModelKey, ModelMemory] = field(default_factory=dict)
     is_limited: bool = False
 
 
@@ -124,6 +140,13 @@ class Booked:
 
 
 @dataclass(frozen=True, slots=True)
+class Resized:
+    """The answer to `Lend`."""
+
+    key: ModelKey
+
+
+@dataclass(frozen=True, slots=True)
 class Opened:
     """A model has loaded."""
 
@@ -132,14 +155,14 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Closing:
-    """A model takes no more requests, perhaps without a `Close`. It still has its memory."""
+    """An open model takes no more requests. Unless it has got a `Close`, it has failed. It still has its memory."""
 
     key: ModelKey
 
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """A model's memory is free. ``error`` is why it could not be opened, after which a shared model sleeps."""
+    """A model's memory is free. ``error`` is why it could not be opened, or why it has failed since."""
 
     key: ModelKey
     error: MeshmoeError | None = None
@@ -147,44 +170,50 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class MeshState:
-    """What the node knows about its mesh. It is an event whenever it may have changed.
+    """What the node knows about the models of a slot. For the mesh's, it is an event whenever it may have changed.
 
     Attributes:
         models: The models that the mesh shares, the default one first.
         current: The one whose turn it is.
         attached: The one that this node has the trunk of, and may have open. It lags behind `current` in a switch.
-        peers: The present peers' reports; see `meshmoe.mesh.gossip.roster.sleep_reports`.
+        switch: The last decided switch, if there has been one.
+        peers: The present peers' reports; see `meshmoe.mesh.gossip.roster.runner_reports`.
+        seeks_model: Whether the node is starting, and does not know the mesh's models yet.
+        shares_none: Whether it has found that there are none.
+        lacks_trunk: Whether it has no files of `current`.
+        lacks_files: Whether files that it needs to open `attached` again are gone.
         is_loading: Whether a request for the model has to wait, because the mesh is still loading it.
-        is_unsettled: Whether the node is starting or switching, so that it does not know all models.
-        is_switching: Whether a switch or a change of turns is in progress.
-        is_turn_due: Whether the nodes are finishing their requests, because another model's turn has come.
-        is_leaving: Whether the node is leaving.
-        is_running: Whether the model generates for a program that has not come through the table.
         is_settling: Whether weights are moving.
+        is_switching: Whether a switch or a turn is in progress, from its proposal on.
+        is_turn: Whether the last decided switch was a turn.
+        is_outdated: Whether the node has chosen another model than that switch has left the mesh with.
+        must_load: Whether the outcome of that switch depends on loading its model.
+        is_leaving: Whether the node is leaving.
         may_sleep: Whether the model was shared on the terms that it sleeps when it is idle.
-        lacks_files: Whether files that this node needs to open the attached model are gone.
     """
 
     models: tuple[SharedModel, ...] = ()
-    current: SharedModel | None = None
-    attached: SharedModel | None = None
-    peers: Mapping[NodeId, SleepReport] = field(default_factory=dict)
-    is_loading: bool = False
-    is_unsettled: bool = False
-    is_switching: bool = False
-    is_turn_due: bool = False
-    is_leaving: bool = False
-    is_running: bool = False
-    is_settling: bool = False
-    may_sleep: bool = False
+    current: ModelKey | None = None
+    attached: ModelKey | None = None
+    switch: SwitchId | None = None
+    peers: Mapping[NodeId, RunnerReport] = field(default_factory=dict)
+    seeks_model: bool = False
+    shares_none: bool = False
+    lacks_trunk: bool = False
     lacks_files: bool = False
+    is_loading: bool = False
+    is_settling: bool = False
+    is_switching: bool = False
+    is_turn: bool = False
+    is_outdated: bool = False
+    must_load: bool = False
+    is_leaving: bool = False
+    may_sleep: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Entered:
-    """The node begins with a shared model, or with none. It is ``waking`` if another model's turn has come."""
-
-    stage: SleepStage
+class BeganAsleep:
+    """The starting node leaves its shared model unloaded, unless the mesh turns out to be awake."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,8 +231,8 @@ class Tick:
 
 type TableEvent = (
     (Asked | Ended | Stopped)
-    | (Needs | NeedsVram | Measured | Booked | Opened | Closing | Closed)
-    | (MeshState | Entered | TurnEnded | Tick)
+    | (Needs | NeedsVram | Measured | Booked | Resized | Opened | Closing | Closed)
+    | (MeshState | BeganAsleep | TurnEnded | Tick)
 )
 
 
@@ -237,6 +266,15 @@ class Close:
     """Unload a model, or end its load."""
 
     key: ModelKey
+    unloading: Unloading
+
+
+@dataclass(frozen=True, slots=True)
+class Lend:
+    """Have a model's KV cache give up so much more RAM, or take it back if that is negative, and report `Resized`."""
+
+    key: ModelKey
+    size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,4 +305,4 @@ class TakeTurn:
     key: SharedModel
 
 
-type TableEffect = Admit | Reject | Open | Close | Measure | Grant | Refuse | TakeTurn
+type TableEffect = Admit | Reject | Open | Close | Lend | Measure | Grant | Refuse | TakeTurn

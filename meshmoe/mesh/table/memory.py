@@ -1,8 +1,9 @@
 """Decides which models give way to one that needs memory.
 
-Idle models close first, the least recently used one first, and the shared one last, because all nodes must then let it
-sleep. If that is not enough, the fewest models in use stop taking requests, and close when theirs have ended. Nothing
-is closed for a model that would not fit anyway.
+A small model gets what the KV cache of a large one can spare, so that both stay loaded. Otherwise idle models close,
+the least recently used one first, and one with peers last, because all nodes must then unload it. If that is not
+enough, the fewest models in use stop taking requests, and close when theirs have ended. Nothing is closed for a model
+that would not fit anyway.
 
 Models load at the same time, so one whose drive stalls blocks no other. How much of its booking a loading model has
 taken is unknown, so all of it is subtracted from the free memory. A model that fits only without that waits for the
@@ -17,7 +18,10 @@ from collections.abc import Collection, Iterator, Sequence
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.units import format_size
 from meshmoe.mesh.table.entries import Entry, Need
-from meshmoe.mesh.table.events import Close, Grant, Measured, MemoryInUseError, Refuse, TableEffect
+from meshmoe.mesh.table.events import Grant, Lend, Measured, MemoryInUseError, Refuse, TableEffect
+
+_SMALL_SHARE = 0.5
+"""A KV cache gives way only to a model that needs at most this share of its own model's memory."""
 
 
 class Bookings:
@@ -32,9 +36,9 @@ class Bookings:
         self.budget_bytes = budget_bytes
         self.needs: dict[Entry, Need] = {}
 
-    def is_wanted(self, entry: Entry) -> bool:
-        """Return whether another model is waiting for this one's memory."""
-        return any(entry in need.victims for need in self.needs.values())
+    def claimant(self, entry: Entry) -> Entry | None:
+        """Return the model that is waiting for this one's memory, if there is one."""
+        return next((other for other, need in self.needs.items() if entry in need.victims), None)
 
     def forget(self, entry: Entry) -> None:
         """Drop a model that has closed from all needs."""
@@ -57,27 +61,44 @@ class Bookings:
             yield free_bytes - measured.promised_bytes, "raise --memory" if measured.is_limited else advice
             return
         yield free_bytes, "raise --memory" if measured.is_limited else "free some memory"
-        if entry is not None and entry.is_shared and entry.state == "open":
+        if entry is not None and entry.has_loaded and not entry.slot.is_budgeted:
             return
-        booked_bytes = sum(other.memory_bytes for other in entries if other is not entry and not other.is_shared)
+        booked_bytes = sum(other.memory_bytes for other in entries if other is not entry and other.slot.is_budgeted)
         yield self.budget_bytes - booked_bytes - total_bytes, "raise --local-memory"
 
-    def yielding(self, entries: Collection[Entry], *, may_sleep: bool) -> list[Entry]:
-        """Return the models whose RAM another can get. With a budget, the shared one has a part of its own."""
-        loaded = (entry for entry in entries if entry.state in ("open", "closing") and entry.memory_bytes)
-        has_shared = self.budget_bytes is None
-        return [one for one in loaded if not one.is_shared or (has_shared and (may_sleep or one.state == "closing"))]
+    def yielding(self, entries: Collection[Entry], *, is_awaited: bool = True) -> list[Entry]:
+        """Return the models that can be closed for another. Peers unload theirs only for one that ``is_awaited``."""
+        return [one for one in self._competing(entries) if one.state == "closing" or _may_close(one, is_awaited)]
 
-    def decide(self, entries: Collection[Entry], measured: Measured, *, may_sleep: bool) -> Iterator[TableEffect]:
-        """Take the next step for each need. ``may_sleep`` is whether the shared model can give way."""
+    def _competing(self, entries: Collection[Entry]) -> list[Entry]:
+        """Return the models whose RAM another could use. A budget sets theirs apart from that of the others."""
+        loaded = (entry for entry in entries if entry.has_loaded and entry.memory_bytes)
+        return [entry for entry in loaded if entry.slot.is_budgeted or self.budget_bytes is None]
+
+    def decide(self, entries: Collection[Entry], measured: Measured) -> Iterator[TableEffect]:
+        """Take the next step for each need. Without any, let a KV cache take back what it has lent."""
+        if not self.needs:
+            yield from self._repay(entries, measured)
         earlier: list[Entry] = []
         for entry, need in list(self.needs.items()):
+            if any(other.is_resizing for other in entries):  # The measurement does not show its outcome yet.
+                return
             if need.is_vram:
-                yield from self._free_vram(entry, need, entries, may_sleep=may_sleep)
+                yield from self._free_vram(entry, need, entries)
             else:
-                yield from self._free_ram(entry, entries, measured, earlier, may_sleep=may_sleep)
+                # The earlier ones may be waiting for the request that asks, or for the memory that this model has.
+                yield from self._free_ram(entry, entries, measured, () if entry.memory_bytes else earlier)
             if entry in self.needs and not any(other.state == "opening" for other in need.earlier_loads or ()):
                 earlier.append(entry)
+
+    def _repay(self, entries: Collection[Entry], measured: Measured) -> Iterator[Lend]:
+        lender = next((entry for entry in entries if entry.state == "open" and entry.lent_bytes), None)
+        if lender is None or any(entry.is_resizing or entry.state == "opening" for entry in entries):
+            return
+        spare_bytes = self.spare_bytes(entries, measured, lender, lender.memory_bytes)
+        is_alone = not any(entry.has_loaded for entry in entries if entry is not lender)
+        if is_alone or spare_bytes > 0:
+            yield _lend(lender, -(lender.lent_bytes if is_alone else min(spare_bytes, lender.lent_bytes)))
 
     def _grant(self, entry: Entry, spare_bytes: int) -> Grant:
         del self.needs[entry]
@@ -87,61 +108,94 @@ class Bookings:
         del self.needs[entry]
         return Refuse(entry.key, error)
 
-    def _free_vram(
-        self, entry: Entry, need: Need, entries: Collection[Entry], *, may_sleep: bool
-    ) -> Iterator[TableEffect]:
+    def _free_vram(self, entry: Entry, need: Need, entries: Collection[Entry]) -> Iterator[TableEffect]:
         """Close one idle model that has VRAM. One in use keeps its GPU, because the new one can do with the CPU."""
         if not need.freed_bytes:
-            loaded = (one for one in entries if one.state in ("open", "closing") and one.vram_bytes)
-            idle = [one for one in loaded if not one.is_in_use and (may_sleep or not one.is_shared)]
-            if idle:
-                victim = _first_to_close(idle, need)
-                need.freed_bytes = victim.vram_bytes
-                yield from _give_way(victim, need)
+            idle = [one for one in entries if one.has_loaded and one.vram_bytes and not one.is_in_use]
+            if idle := [one for one in idle if one.slot.may_sleep]:
+                need.freed_bytes = _evict_one(idle, need).vram_bytes
         if not need.victims or not _is_awaited(entry):
             yield self._grant(entry, 0 if need.victims else need.freed_bytes)
 
     def _free_ram(
-        self, entry: Entry, entries: Collection[Entry], measured: Measured, earlier: Sequence[Entry], *, may_sleep: bool
+        self, entry: Entry, entries: Collection[Entry], measured: Measured, earlier: Sequence[Entry]
     ) -> Iterator[TableEffect]:
+        """Find out what is missing now, without the idle models and without the busy ones, and act on that."""
         need = self.needs[entry]
         spare_bytes, advice = min(self._limits(entries, measured, entry, need.total_bytes))
-        yielding = self.yielding(entries, may_sleep=may_sleep and _is_awaited(entry))
-        others = [other for other in yielding if other is not entry]
-        # The earlier ones may be waiting for the request that asks, or for the memory that this model has taken.
-        earlier = () if entry.memory_bytes else earlier
+        others = [other for other in self.yielding(entries, is_awaited=_is_awaited(entry)) if other is not entry]
         idle = [other for other in others if not other.is_in_use]
         busy = [other for other in others if other.is_in_use]
-        missing_bytes = -spare_bytes - _bytes_of(idle)
-        may_wait = _may_wait(entry)
+        lendable = self._lendable(entry, entries, measured)
         # Two loading models that both ask for more must not wait for each other.
         loading = [other for other in _loading(entries, entry) if not (entry.memory_bytes and other in self.needs)]
         if need.earlier_loads is None:
             need.earlier_loads = loading
+        missing_now = -spare_bytes
+        missing_after_idle = missing_now - _bytes_of(idle)
+        missing_after_busy = missing_after_idle - _bytes_of(busy)
+        may_wait = _may_wait(entry)
+        optional_bytes = need.total_bytes - need.least_bytes
+
+        if missing_now <= 0:
+            yield from self._grant_ram(entry, earlier, spare_bytes)
+        elif missing_now <= sum(lendable.values()):
+            lender = max(lendable, key=lendable.__getitem__)
+            if not earlier:
+                yield _lend(lender, min(missing_now, lendable[lender]))
+        elif missing_after_idle <= sum(size for lender, size in lendable.items() if lender not in idle):
+            if not earlier:
+                _evict_one(idle, need)
+        elif missing_after_busy <= 0 and may_wait:
+            _evict_busy(busy, need, missing_after_idle)
         # A loading model may be counted twice: in what it has taken, and in its booking.
-        later_bytes = _bytes_of(busy) + 2 * _bytes_of(loading) + need.total_bytes - need.least_bytes
-        if loading and entry.state == "opening" and (_bytes_of(busy) if may_wait else 0) < missing_bytes <= later_bytes:
+        elif loading and not entry.has_loaded and missing_after_busy <= 2 * _bytes_of(loading) + optional_bytes:
             if not may_wait:
-                words = _shortage(entry, need.total_bytes, missing_bytes, advice, [*busy, *loading])
+                words = _shortage(entry, need.total_bytes, missing_after_idle, advice, [*busy, *loading])
                 yield self._refuse(entry, MemoryInUseError(words))
-            return
+        else:
+            yield from self._make_do(entry, idle, busy, earlier, spare_bytes, advice)
+
+    def _make_do(
+        self, entry: Entry, idle: list[Entry], busy: list[Entry], earlier: Sequence[Entry], spare: int, advice: str
+    ) -> Iterator[TableEffect]:
+        """Give a model that cannot have all that it wants what there is, or refuse it if that is too little."""
+        need = self.needs[entry]
+        may_wait = _may_wait(entry)
+        missing_bytes = -spare - _bytes_of(idle)
         # A request that may not wait has another copy to try, which beats paging. Nothing is paged with a budget.
         takes_less = missing_bytes > _bytes_of(busy) and (may_wait or self.budget_bytes is not None)
         needed_bytes = need.least_bytes if takes_less else need.total_bytes
         missing_bytes -= need.total_bytes - needed_bytes
         if not needed_bytes:  # It does with whatever there is.
             missing_bytes = min(missing_bytes, _bytes_of(busy))
-        if missing_bytes > (_bytes_of(busy) if may_wait else 0):
+        awaitable_bytes = _bytes_of(busy) if may_wait else 0
+        if missing_bytes > awaitable_bytes:
             could_run = missing_bytes - _bytes_of(busy) <= needed_bytes - need.least_bytes
             words = _shortage(entry, needed_bytes, missing_bytes, advice, busy)
             yield self._refuse(entry, MemoryInUseError(words) if could_run else CapacityError(words))
         elif missing_bytes > 0:
-            _choose_victims(need, busy, missing_bytes)
-        elif spare_bytes < 0 and idle:
-            if not earlier:
-                yield from _give_way(_first_to_close(idle, need), need)
-        elif self._may_pass(entry, earlier, spare_bytes):
-            entry.memory_bytes = max(0, need.total_bytes + min(0, spare_bytes))
+            _evict_busy(busy, need, missing_bytes)
+        elif not idle:
+            yield from self._grant_ram(entry, earlier, spare)
+        elif not earlier:
+            _evict_one(idle, need)
+
+    def _lendable(self, entry: Entry, entries: Collection[Entry], measured: Measured) -> dict[Entry, int]:
+        """Return what the KV caches of the larger models could give to one that is loading."""
+        if entry.has_loaded:
+            return {}
+        total_bytes = self.needs[entry].total_bytes
+        return {
+            other: measured.models[other.key].lendable_bytes
+            for other in self._competing(entries)
+            if other.state == "open" and other.key in measured.models
+            if total_bytes <= _SMALL_SHARE * (other.memory_bytes + other.lent_bytes) and self.claimant(other) is None
+        }
+
+    def _grant_ram(self, entry: Entry, earlier: Sequence[Entry], spare_bytes: int) -> Iterator[Grant]:
+        if self._may_pass(entry, earlier, spare_bytes):
+            entry.memory_bytes = max(0, self.needs[entry].total_bytes + min(0, spare_bytes))
             yield self._grant(entry, spare_bytes)
 
     def _may_pass(self, entry: Entry, earlier: Sequence[Entry], spare_bytes: int) -> bool:
@@ -156,14 +210,24 @@ class Bookings:
 
 
 def _is_awaited(entry: Entry) -> bool:
-    """Return whether a model's load is worth a wait. The shared one may be loading for a peer's request."""
-    return entry.is_shared or bool(entry.waiting)
+    """Return whether a model's load is worth a wait."""
+    return bool(entry.waiting) or entry.slot.is_expected
 
 
 def _may_wait(entry: Entry) -> bool:
-    if entry.state == "open":  # Two models in use could wait for each other.
+    if entry.has_loaded:  # Two models in use could wait for each other.
         return False
-    return entry.is_shared or any(request.may_wait for request in entry.waiting)
+    return any(request.may_wait for request in entry.waiting) or entry.slot.is_expected
+
+
+def _may_close(entry: Entry, is_awaited: bool) -> bool:
+    return entry.slot.may_sleep and (is_awaited or not entry.slot.has_peers)
+
+
+def _lend(lender: Entry, size_bytes: int) -> Lend:
+    lender.is_resizing = True
+    lender.lent_bytes += size_bytes
+    return Lend(lender.key, size_bytes)
 
 
 def _loading(entries: Collection[Entry], entry: Entry | None) -> list[Entry]:
@@ -175,22 +239,19 @@ def _bytes_of(entries: Collection[Entry]) -> int:
     return sum(entry.memory_bytes for entry in entries)
 
 
-def _first_to_close(idle: Collection[Entry], need: Need) -> Entry:
-    return min(idle, key=lambda one: (one.state != "closing", one not in need.victims, one.is_shared, one.used_s))
-
-
-def _give_way(victim: Entry, need: Need) -> Iterator[Close]:
-    """Close an idle model. The shared one closes only when all nodes have agreed."""
+def _evict_one(idle: Collection[Entry], need: Need) -> Entry:
+    """Choose an idle model that is to close, unless one is on its way already."""
+    victim = min(
+        idle, key=lambda one: (one.state != "closing", one not in need.victims, one.slot.has_peers, one.used_s)
+    )
     if victim not in need.victims:
         need.victims.append(victim)
-    if victim.state == "open" and not victim.is_shared:
-        victim.state = "closing"
-        yield Close(victim.key)
+    return victim
 
 
-def _choose_victims(need: Need, busy: Collection[Entry], missing_bytes: int) -> None:
+def _evict_busy(busy: Collection[Entry], need: Need, missing_bytes: int) -> None:
     """Have the fewest further models in use stop taking requests."""
-    for entry in sorted(busy, key=lambda one: (one not in need.victims, one.is_shared, -one.memory_bytes)):
+    for entry in sorted(busy, key=lambda one: (one not in need.victims, one.slot.has_peers, -one.memory_bytes)):
         if missing_bytes > 0 and entry not in need.victims:
             need.victims.append(entry)
         missing_bytes -= entry.memory_bytes

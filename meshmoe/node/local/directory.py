@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -34,7 +34,6 @@ from meshmoe.node.local.catalog import CatalogEntry, Weights, has_files
 from meshmoe.node.local.listing import Listing
 from meshmoe.node.local.references import References
 from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
-from meshmoe.node.served_model import MeshModel, ServedModel
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
@@ -49,16 +48,47 @@ class Host(Protocol):
     """The node, as its registry sees it."""
 
     settings: NodeSettings
-    network: Network | None
-    model_source: ModelSource | None
-    worker: Worker | None
+
+    @property
+    def network(self) -> Network | None:
+        """Its connections."""
+
+    @property
+    def model_source(self) -> ModelSource | None:
+        """The files of the mesh's model."""
+
+    @property
+    def worker(self) -> Worker | None:
+        """The components of that model."""
 
     @property
     def phase(self) -> str:
         """What it is doing."""
 
-    def pinned(self) -> AbstractContextManager[ServedModel]:
-        """Hold the mesh's current model for one request."""
+
+class _NoHost:
+    """Stands in for the node of a program's own service."""
+
+    settings: NodeSettings
+    network = None
+    model_source = None
+    worker = None
+    phase = "starting"
+
+
+class CurrentModel(Protocol):
+    """The mesh's current model, whether it is loaded or not; see `SharedDriver`."""
+
+    @property
+    def model_name(self) -> str:
+        """The name under which it is listed; empty until it is known."""
+
+    @property
+    def model_aliases(self) -> Sequence[str]:
+        """Its other names in that list."""
+
+    def require_ready(self) -> None:
+        """Raise `MeshmoeError` unless it would serve a request without any wait."""
 
 
 class Selection(NamedTuple):
@@ -125,7 +155,7 @@ class ModelDirectory:
     """
 
     def __init__(
-        self, mesh: ServedModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
+        self, mesh: CurrentModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
     ) -> None:
         self.mesh = mesh
         self.host = host
@@ -140,7 +170,7 @@ class ModelDirectory:
 
     @property
     def _node(self) -> Host:
-        return self.host or MeshModel()
+        return self.host or _NoHost()
 
     @property
     def _entries(self) -> dict[str, CatalogEntry]:
@@ -414,7 +444,7 @@ class ModelDirectory:
                 size_bytes=0 if ref is None else ref.trunk_bytes + ref.expert_bytes_total,
                 is_current=model == current,
                 is_default=place == 0,
-                may_sleep=model == current and self._shared.table.machine.may_sleep,
+                may_sleep=model == current and self._shared.machine.shared.may_sleep,
                 short_name=self._short_name(names),
                 aliases=[name for name in names if name != model.name],
             )
@@ -429,7 +459,7 @@ class ModelDirectory:
     @property
     def has_only_unshared(self) -> bool:
         """Whether no shared model is about to appear: there is none, or the node is away from its mesh without it."""
-        return self.shares_none or (isinstance(self.mesh, MeshModel) and self.mesh.waits_for_mesh)
+        return self.shares_none or (self._shared is not None and self._shared.waits_for_mesh)
 
     @property
     def default_name(self) -> str:

@@ -25,13 +25,11 @@ from meshmoe.encoders.vision.mmproj import find_mmproj
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.loaded_model import recommended_sampling
-from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.engine.loaded_model import LoadedModel, recommended_sampling
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
-from meshmoe.mesh.memory.division import context_loss, usable_offer
-from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes, with_resident_weights
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.memory.lone import resident_bytes, with_resident_weights
+from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
@@ -44,17 +42,16 @@ from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
-from meshmoe.node.served_model import ServedModel, fingerprint_of
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.leases import grammar_bytes, overhead_bytes
-from meshmoe.node.serving.requests import Meters, Serving
-from meshmoe.node.table.driver import Reserve
-from meshmoe.sharing.drivers.memory import MemoryDriver, release_pinned_memory, release_workspaces
-from meshmoe.sharing.weights.closing import close_loaded, close_weights
+from meshmoe.node.table.assembly import make_room, open_generator
+from meshmoe.node.table.runner import Runner
+from meshmoe.sharing.drivers.memory import MemoryDriver
+from meshmoe.sharing.weights.closing import close_weights
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.reloader import Reloader
-from meshmoe.sharing.weights.source import drafter_bytes_for, load_for_node, open_checkpoint
-from meshmoe.state.offers import gpus_of, offer_with
+from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for, load_for_node, open_checkpoint
 from meshmoe.state.settings import NodeSettings
 
 
@@ -129,21 +126,6 @@ def _file_type(metadata: Mapping[str, Any]) -> str:
     return ""
 
 
-@asynccontextmanager
-async def make_room(settings: NodeSettings, needs: ModelNeeds, reserve: Reserve) -> AsyncIterator[int]:
-    """Free the VRAM that a model can use, and yield the RAM that it then wants. The GPUs stay open meanwhile."""
-    gpus = () if needs.gpus_max == 0 else await trio.to_thread.run_sync(gpus_of, settings)
-    if gpus:
-        await reserve.free_vram(lambda: _lacks_vram(offer_with(settings, gpus), needs))
-    yield await trio.to_thread.run_sync(
-        lambda: wanted_ram_bytes(usable_offer(offer_with(settings, gpus), needs), needs)
-    )
-
-
-def _lacks_vram(offer: MemoryOffer, needs: ModelNeeds) -> bool:
-    return offer.vram_bytes < resident_bytes(needs) or bool(context_loss(offer, needs))
-
-
 def unshared_settings(settings: NodeSettings, family: str | None = None) -> NodeSettings:
     """Return a node's options as they apply to a model that it runs alone.
 
@@ -158,29 +140,22 @@ def unshared_settings(settings: NodeSettings, family: str | None = None) -> Node
     return replace(settings, decode="auto", kv_cache_type="auto", device="cpu")
 
 
-def open_local_model(
-    weights: Weights, settings: NodeSettings, reserve: Reserve, meters: Meters
-) -> AbstractAsyncContextManager[ServedModel | Embedder]:
-    """Load a model of any kind for the duration of the block. ``reserve`` is called before memory is taken.
-
-    Raises:
-        CapacityError: It does not fit.
-        CheckpointError: It is damaged or not supported.
-        ComputeError: Its compute thread has failed. The block is cancelled.
-    """
-    if weights.kind == "generate":
-        return _open_generator(weights, settings, reserve, meters)
-    return _open_embedder(weights, settings, reserve)
+def open_local_model(runner: Runner, settings: NodeSettings) -> AbstractAsyncContextManager[ServedModel | Embedder]:
+    """Load a runner's `Weights`, of any kind, for the duration of the block. Raises as `open_generator`."""
+    if runner.key.kind == "generate":
+        return open_generator(runner, _LoneLoader(runner, settings))
+    return _open_embedder(runner, settings)
 
 
 @asynccontextmanager
-async def _open_embedder(weights: Weights, settings: NodeSettings, reserve: Reserve) -> AsyncIterator[Embedder]:
-    await reserve(await trio.to_thread.run_sync(memory_needed, weights.path))
+async def _open_embedder(runner: Runner, settings: NodeSettings) -> AsyncIterator[Embedder]:
+    weights: Weights = runner.key
+    await runner.reserve(await trio.to_thread.run_sync(memory_needed, weights.path))
     threads = max(settings.threads, settings.threads_max)
     embedder = await trio.to_thread.run_sync(Embedder.load, weights.path, threads, encoder_gpus(settings.device))
     try:
         await trio.to_thread.run_sync(mark_in_use, weights.path, embedder)
-        reserve.account.track("weights", lambda: Usage(embedder.memory_bytes, vram_bytes=embedder.vram_bytes))
+        runner.account.track("weights", lambda: Usage(embedder.memory_bytes, vram_bytes=embedder.vram_bytes))
         yield embedder
     finally:
         with trio.CancelScope(shield=True):
@@ -188,91 +163,102 @@ async def _open_embedder(weights: Weights, settings: NodeSettings, reserve: Rese
         release_in_use(embedder)
 
 
-@asynccontextmanager
-async def _open_generator(
-    weights: Weights, settings: NodeSettings, reserve: Reserve, meters: Meters
-) -> AsyncIterator[ServedModel]:
-    async with AsyncExitStack() as stack:
-        plan, (engine, conditions, scores, ahead) = await _open_engine(weights, settings, reserve, stack)
-        nursery = await stack.enter_async_context(trio.open_nursery())
-        serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched), reserve.account)
-        serving.meters = meters
-        has_budget = settings.local_memory_bytes is not None
-        sizing = await _size_kv_cache(plan, engine, has_budget=has_budget)
-        loader = Reloader(plan.model, plan.files, plan.pool, conditions, engine.is_computing)
-        loader.ahead = ahead
-        await _load_experts(plan, loader)
-        plan.track_weights(reserve.account, engine, sizing, loader, has_budget=has_budget)
-        await warm_up(engine)
-        model = ServedModel(weights.name, engine, serving)
-        model.fingerprint = fingerprint_of(plan.settings)
-        checks = FileChecks(
-            plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
-        )
-        for task in (serving.vision.run, scores.run, checks.run):
-            nursery.start_soon(task)
-        for watch in (_raise_on_failure, release_pinned_memory, release_workspaces):
-            nursery.start_soon(watch, engine)
-        first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None
-        if first_use is not None:
-            nursery.start_soon(first_use.run)
-        try:
-            yield model
-        finally:
-            model.close()
-            await serving.vision.close()
-        if first_use is not None:
-            await first_use.finish()
-        nursery.cancel_scope.cancel()
+class _LoneLoader:
+    """The `meshmoe.node.table.assembly.Loader` of a model that has all of its experts on this node."""
 
+    _source: ModelSource
+    _needs: ModelNeeds
 
-async def _open_engine(
-    weights: Weights, node_settings: NodeSettings, reserve: Reserve, stack: AsyncExitStack
-) -> tuple[EnginePlan, OpenEngine]:
-    """Reserve memory, which needs only the model's headers, and then read its trunk. ``stack`` closes all of it."""
-    opening = partial(Checkpoint.open, weights.path, cache_dir=node_settings.cache_dir)
-    checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
-    stack.callback(close_weights, checkpoint)
-    settings = unshared_settings(node_settings, checkpoint.family)
-    needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
-    other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
-    other_bytes += await trio.to_thread.run_sync(drafter_bytes_for, settings, checkpoint)
-    is_large = are_experts_large(needs.expert_bytes_max, needs.expert_bytes)
-    has_files = is_large and may_write_files(settings.packed_copy, is_from_peers=False)
-    can_page = has_files and node_settings.local_memory_bytes is None
-    async with make_room(settings, needs, reserve) as wanted_bytes:
-        least_bytes = min(wanted_bytes, resident_bytes(needs, settings.context_tokens, can_page=can_page))
-        spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
-        is_provisional = spare_bytes >= 0 and await trio.to_thread.run_sync(answers_first, checkpoint, needs, settings)
-        source = await open_checkpoint(
-            weights.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
-        )
-        if not is_provisional:  # From this note, `meshmoe rm` learns which packed copy to delete with the model.
-            await trio.to_thread.run_sync(note_custody, weights.path, settings.state_dir, source.manifest.model_digest)
-        load = partial(load_for_node, settings, source, is_shared=False)
-        model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
-    stack.callback(close_loaded, model)
-    async with reserve.sizing:
+    def __init__(self, runner: Runner, settings: NodeSettings) -> None:
+        self._runner = runner
+        self._settings = settings
+        self._has_budget = settings.local_memory_bytes is not None
+        self._can_page = False
+        self._wanted_bytes = 0
+        self._other_bytes = 0
+        self._spare_bytes = 0
+
+    async def load_trunk(self, stack: AsyncExitStack) -> LoadedModel:
+        """Reserve memory, which needs only the model's headers, and then read its trunk."""
+        path: Path = self._runner.key.path
+        opening = partial(Checkpoint.open, path, cache_dir=self._settings.cache_dir)
+        checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
+        stack.callback(close_weights, checkpoint)
+        settings = unshared_settings(self._settings, checkpoint.family)
+        self._settings = settings
+        needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
+        self._needs = needs
+        self._other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
+        self._other_bytes += await trio.to_thread.run_sync(drafter_bytes_for, settings, checkpoint)
+        is_large = are_experts_large(needs.expert_bytes_max, needs.expert_bytes)
+        has_files = may_write_files(settings.packed_copy, is_from_peers=False)
+        self._can_page = has_files and is_large and not self._has_budget
+        async with make_room(settings, needs, self._runner) as self._wanted_bytes:
+            total_bytes = self._wanted_bytes + self._other_bytes
+            self._spare_bytes = await self._runner.reserve(total_bytes, least_bytes=self._least_bytes(self._can_page))
+            fits = self._spare_bytes >= 0
+            is_provisional = fits and await trio.to_thread.run_sync(answers_first, checkpoint, needs, settings)
+            self._source = await open_checkpoint(
+                path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
+            )
+            if not is_provisional:  # From this note, `meshmoe rm` learns which packed copy to delete with the model.
+                await trio.to_thread.run_sync(
+                    note_custody, path, settings.state_dir, self._source.manifest.model_digest
+                )
+            load = partial(load_for_node, settings, self._source, is_shared=False)
+            return await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+
+    def _least_bytes(self, can_page: bool) -> int:
+        least_bytes = resident_bytes(self._needs, self._settings.context_tokens, can_page=can_page)
+        return min(self._wanted_bytes, least_bytes) + self._other_bytes
+
+    async def plan(self, trunk: LoadedModel, nursery: trio.Nursery) -> EnginePlan:
+        runner = self._runner
         # Other models may have been loading meanwhile, and must not count on what this one's KV cache may take.
-        spare_bytes = min(spare_bytes, reserve.spare_bytes(needs.trunk_bytes + model.early_expert_bytes + other_bytes))
-        plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
-        reserve.settle(reserve.booked_bytes + max(0, min(spare_bytes, plan.limits.kv_cache_bytes_max or 0)))
-        opened = await stack.enter_async_context(plan.open(is_alone=True))
-    if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
-        await reserve(min(wanted_bytes, resident_bytes(needs, settings.context_tokens)) + other_bytes)
-    return plan, opened
+        taken_bytes = self._needs.trunk_bytes + trunk.early_expert_bytes + self._other_bytes
+        self._spare_bytes = min(self._spare_bytes, runner.spare_bytes(taken_bytes))
+        plan = await plan_engine(self._settings, self._source, trunk, self._wanted_bytes + self._spare_bytes)
+        runner.rebook(runner.entry.memory_bytes + max(0, min(self._spare_bytes, plan.limits.kv_cache_bytes_max or 0)))
+        return plan
 
+    async def size_kv_cache(self, plan: EnginePlan, engine: Engine) -> MemoryDriver:
+        """Give the KV cache what the weights leave. Raises `CapacityError` if that is less than ``--context``."""
+        can_page = plan.maps and not self._has_budget and not plan.source.is_provisional
+        # Without paged experts to give way, an empty KV cache would otherwise make the first schema or tool call fail.
+        kept_bytes = 0 if can_page else grammar_bytes(plan.model.vocabulary_size)
+        plan.offer = with_resident_weights(plan.offer, plan.needs, can_page=can_page, kept_bytes=kept_bytes)
+        sizing = await plan.size_kv_cache(engine)
+        if (problem := sizing.context_problem()) is not None:
+            raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")
+        return sizing
 
-async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, has_budget: bool) -> MemoryDriver:
-    """Give the KV cache what the weights leave. Raises `CapacityError` if the model cannot have its ``--context``."""
-    can_page = plan.maps and not has_budget and not plan.source.is_provisional
-    # Without paged experts to give way, an empty KV cache would otherwise make the first schema or tool call fail.
-    kept_bytes = 0 if can_page else grammar_bytes(plan.model.vocabulary_size)
-    plan.offer = with_resident_weights(plan.offer, plan.needs, can_page=can_page, kept_bytes=kept_bytes)
-    sizing = await plan.size_kv_cache(engine)
-    if (problem := sizing.context_problem()) is not None:
-        raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")
-    return sizing
+    async def fetch_encoder(self, place: Path) -> None:
+        await _never_fetched()
+
+    @asynccontextmanager
+    async def hold_experts(self, plan: EnginePlan, opened: OpenEngine, model: ServedModel) -> AsyncIterator[None]:
+        runner = self._runner
+        engine = opened.engine
+        if self._can_page and not plan.maps and self._spare_bytes < 0:  # The disk has no space for the packed experts.
+            await runner.reserve(self._least_bytes(can_page=False))
+        loader = Reloader(plan.model, plan.files, plan.pool, opened.conditions, engine.is_computing)
+        loader.ahead = opened.ahead
+        await _load_experts(plan, loader)
+        assert runner.kv_cache is not None
+        plan.track_weights(runner.account, engine, runner.kv_cache, loader, has_budget=self._has_budget)
+        await warm_up(engine)
+        guard = plan.damage_guard(engine)
+        checks = FileChecks(plan.files, plan.pool, None, engine, guard, _raise_damage, _never_fetched)
+        first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(checks.run)
+            if first_use is not None:
+                nursery.start_soon(first_use.run)
+            yield
+            model.close()
+            if first_use is not None:
+                await first_use.finish()
+            nursery.cancel_scope.cancel()
 
 
 async def _load_experts(plan: EnginePlan, loader: Reloader) -> None:
@@ -292,11 +278,6 @@ async def _load_experts(plan: EnginePlan, loader: Reloader) -> None:
         for _ in range(max(plan.settings.threads, plan.settings.threads_max)):
             nursery.start_soon(trio.to_thread.run_sync, load_some, remaining)
     await trio.to_thread.run_sync(loader.drop_unused_copies)
-
-
-async def _raise_on_failure(engine: Engine) -> None:
-    error = await engine.compute.wait_failed()
-    raise ComputeError(f"its compute thread failed ({type(error).__name__}: {error})")
 
 
 def _raise_damage(expert: ExpertId) -> None:

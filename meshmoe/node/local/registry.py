@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import trio
@@ -17,9 +17,9 @@ from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network
 from meshmoe.node.local.cards import Cards
-from meshmoe.node.local.catalog import Catalog, CatalogEntry, Weights
+from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.local.copying import FILES_PATH, FileServer
-from meshmoe.node.local.directory import Host, Selection
+from meshmoe.node.local.directory import CurrentModel, Host, Selection
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.loading import ModelCard, card_of, open_local_model, read_card
 from meshmoe.node.local.ranking import Attempt
@@ -30,9 +30,8 @@ from meshmoe.node.local.usage import read_usage
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.node.serving.request_memory import RequestMemory
-from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.node.table.driver import Reserve
+from meshmoe.node.table.runner import Runner
 from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import REFERENCES_FILE
@@ -56,7 +55,7 @@ class ModelRegistry(ModelSelector):
 
     def __init__(
         self,
-        mesh: ServedModel,
+        mesh: CurrentModel,
         host: Host | None = None,
         switcher: SwitchDriver | None = None,
         shared: SharedDriver | None = None,
@@ -64,7 +63,7 @@ class ModelRegistry(ModelSelector):
         super().__init__(mesh, host, switcher, shared)
         self.accepted = AcceptedRequests()
         self.request_memory = RequestMemory(
-            lambda: sum(one.usage().promised_bytes for one in self.table.accounts.values())
+            lambda: sum(one.account.usage().promised_bytes for one in self.table.runners.values() if one.model)
         )
         self.changing = trio.Lock()
         self.table.on_change = self.announce
@@ -144,8 +143,8 @@ class ModelRegistry(ModelSelector):
         if selection.is_mesh_model:
             if (key := self._key_of(selection)) is None:
                 raise switching_error()
-            async with self.table.use(Request(key), keep_alive_s, is_use=not only_describes) as pinned:
-                yield pinned
+            async with self.table.use(Request(key), keep_alive_s, is_use=not only_describes) as model:
+                yield model
             return
         assert selection.entry is not None
         if self.spreading is None:
@@ -167,6 +166,10 @@ class ModelRegistry(ModelSelector):
             )
         async with holding as model:
             yield model
+
+    def loaded_mesh_model(self) -> ServedModel:
+        """Return the mesh's current model without holding it. Raises `MeshmoeError` if it is not open."""
+        return cast(ServedModel, self.mesh) if self._shared is None else self._shared.loaded()
 
     def _note_use(self, entry: CatalogEntry) -> None:
         self._used.pop(entry, None)
@@ -236,8 +239,8 @@ class ModelRegistry(ModelSelector):
                 await trio.sleep(_DRAIN_POLL_S)
             await self.table.drain()
 
-    def _open(self, weights: Weights, reserve: Reserve, meters: Meters) -> Any:
-        return open_local_model(weights, self._node.settings, reserve, meters)
+    def _open(self, runner: Runner) -> Any:
+        return open_local_model(runner, self._node.settings)
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
         if head.path == PRELOAD_PATH:
@@ -286,7 +289,7 @@ class ModelRegistry(ModelSelector):
             info = _info_of(entry)
             if (model := self.table.loaded.get(entry.weights)) is not None:
                 context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
-                size_bytes = max(1, self.table.accounts[entry.weights].usage().size_bytes)
+                size_bytes = max(1, self.table.runners[entry.weights].account.usage().size_bytes)
                 info = msgspec.structs.replace(
                     info,
                     memory_bytes=size_bytes if holders[entry.weights] == entry.name else 0,
@@ -294,6 +297,8 @@ class ModelRegistry(ModelSelector):
                     expires_s=self.table.expires_s(entry.weights),
                     offer=None if self.spreading is None else self.spreading.offer(entry),
                 )
+            else:
+                info = msgspec.structs.replace(info, unloading=self.table.unloaded.get(entry.weights))
             described.append(info)
         return described
 
@@ -325,4 +330,5 @@ def _info_of(entry: CatalogEntry) -> LocalModelInfo:
 def _status_of(node: NodeId, model: LocalModelInfo, short_name: str = "") -> LocalModelStatus:
     fields = msgspec.structs.asdict(model)
     del fields["offer"], fields["is_exact"], fields["precedes_shared"]
+    fields["unloaded_because"] = str(fields.pop("unloading") or "")
     return LocalModelStatus(node=node, short_name=short_name, **fields)

@@ -8,17 +8,15 @@ from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, Copy, Match, is_among, is_default, not_found, resolve
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import Request, SharedModel
-from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.names import listed
 from meshmoe.node.local.catalog import CatalogEntry
-from meshmoe.node.local.directory import Host, ModelDirectory, Selection
+from meshmoe.node.local.directory import CurrentModel, Host, ModelDirectory, Selection
 from meshmoe.node.local.memory import ModelMemory
-from meshmoe.node.served_model import MeshModel, ServedModel, switching_error
+from meshmoe.node.served_model import switching_error
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.node.table.shared import SharedDriver, key_of
-from meshmoe.state.settings import NodeSettings
 
 
 class ModelSelector(ModelDirectory):
@@ -30,11 +28,11 @@ class ModelSelector(ModelDirectory):
     """
 
     def __init__(
-        self, mesh: ServedModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
+        self, mesh: CurrentModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
     ) -> None:
         super().__init__(mesh, host, switcher, shared)
-        self.table = shared.table if shared is not None else new_table(None if host is None else host.settings)
-        self.memory = ModelMemory(mesh, self.table) if shared is not None and isinstance(mesh, MeshModel) else None
+        self.table = shared.table if shared is not None else TableDriver.of(None if host is None else host.settings)
+        self.memory = None if shared is None or host is None else ModelMemory(host.settings, shared)
 
     @property
     def is_unsettled(self) -> bool:
@@ -217,10 +215,3 @@ class ModelSelector(ModelDirectory):
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
         return self._on_shared(entry) or Selection(name, entry.kind, entry, preset=entry)
-
-
-def new_table(settings: NodeSettings | None) -> TableDriver:
-    """Create a node's table of models, or one that stays empty for a program's own service."""
-    if settings is None:
-        return TableDriver(ModelTable(0.0, 0))
-    return TableDriver(ModelTable(settings.keep_alive_s, settings.local_memory_bytes, settings.shared_keep_alive_s))

@@ -6,7 +6,6 @@ an offer, so no request waits for a load. Meanwhile, the other peers are asked t
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
 from collections import Counter, defaultdict
@@ -73,8 +72,14 @@ class _Host(Protocol):
     """The part of the node that spreading uses."""
 
     settings: NodeSettings
-    network: Network | None
-    worker: Worker | None
+
+    @property
+    def network(self) -> Network | None:
+        """Its connections."""
+
+    @property
+    def worker(self) -> Worker | None:
+        """The components of the mesh's model."""
 
     @property
     def phase(self) -> str:
@@ -167,7 +172,7 @@ class Spreading:
         async with state.identifying:
             model = self._loaded(entry)
             if state.revision is None or (model is not None and not state.was_loaded):
-                is_native = entry.kind == "generate" and (model is None or bool(model.worker.engine.model.native))
+                is_native = entry.kind == "generate" and (model is None or bool(model.engine.model.native))
                 await self._identify(entry, state, is_native)
                 state.was_loaded = model is not None
         own = self.known_copy(entry)
@@ -206,7 +211,7 @@ class Spreading:
         if worker is None or not worker.rates.read_bytes_per_s:
             return None
         # The speeds are those measured with the mesh's model, on the device that computes this one.
-        is_on_gpu = entry.kind == "generate" and model.worker.engine.backend.gpu is not None
+        is_on_gpu = entry.kind == "generate" and model.engine.backend.gpu is not None
         if worker.engine.backend.gpu is None or is_on_gpu:
             read_bytes_per_s = worker.rates.read_bytes_per_s
             rows_per_s = worker.rates.expert_rows_per_s
@@ -394,8 +399,7 @@ class Spreading:
                 if entry.kind == "generate" and model.context_tokens < context_tokens_min and model.context_is_limited:
                     raise self._refusal(f"has a shorter context for {entry.name}", Failure.SHORT_CONTEXT)
                 if entry.kind == "generate" and model.context_tokens > expected.context_tokens:
-                    model = copy.copy(model)
-                    model.context_tokens = expected.context_tokens
+                    model = model.limited_to(expected.context_tokens)
                 yield model
         finally:
             self._lent[entry.weights] -= 1

@@ -145,9 +145,6 @@ class Serving:
         self._recent: deque[GenerationStats] = deque(maxlen=_REQUESTS_RECENT)
         self.lengths: deque[tuple[int, int]] = deque(maxlen=_REQUESTS_RECENT)
         """The tokens of the recent prompts, without cached prefixes, and of their responses."""
-        self._open = 0
-        self._idle = trio.Event()
-        self._idle.set()
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
@@ -162,9 +159,6 @@ class Serving:
             await self.vision.read(images, is_transient=request.is_transient or is_of_chat)
             images_s += perf_counter() - began_s if images else 0.0
 
-        if not self._open:
-            self._idle = trio.Event()
-        self._open += 1
         try:
             await encode(await self.vision.unknown(request.images))
             async with (
@@ -194,9 +188,6 @@ class Serving:
             raise
         finally:
             setattr(self, outcome, getattr(self, outcome) + 1)
-            self._open -= 1
-            if not self._open:
-                self._idle.set()
 
     def status(self, problem: MeshmoeError | None, calls_served: int, client: Client) -> ServingStatus:
         """Return the current statistics. ``problem`` is why the node cannot serve, if any."""
@@ -266,11 +257,6 @@ class Serving:
                 rate = accepted / proposed if proposed else None
                 found.append(DraftSourceStatus(source=source, proposed=proposed, accepted=accepted, acceptance=rate))
         return found
-
-    async def drain(self, timeout_s: float) -> None:
-        """Wait until none of this node's requests is active, or until the timeout."""
-        with trio.move_on_after(timeout_s):
-            await self._idle.wait()
 
 
 def _rounded(tokens: float) -> int:

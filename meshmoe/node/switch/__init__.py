@@ -9,8 +9,8 @@ The stages, which the command and the status show:
 - ``loading``: Every node frees the old model and loads the new one from its disk.
 - ``held``: The switch is complete.
 
-New requests wait while the nodes drain and load: up to 256 of them, for up to 5 minutes. Beyond that they get a 503. A
-switch can be started only through a node's local socket. After it, the old model stays shared, and takes
+New requests wait while the nodes drain and load: up to 1,024 of them, for up to 5 minutes. Beyond that they get a 503.
+A switch can be started only through a node's local socket. After it, the old model stays shared, and takes
 turns with the new one. `waiting` tracks the nodes' parts of such models, and `handing_over` moves a leaving node's.
 
 If the model is damaged, unsupported or too large, or a disk is full, the switch is ``refused`` with the reason, and no

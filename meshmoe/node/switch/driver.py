@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 import trio
@@ -19,10 +20,13 @@ import trio
 from meshmoe.core.errors import (
     CapacityError,
     CheckpointError,
+    ConfigError,
     ExpertUnavailableError,
+    HubAccessError,
     MeshmoeError,
     NotReadyError,
     RequestError,
+    UnknownModelError,
 )
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import in_words
@@ -37,11 +41,7 @@ from meshmoe.mesh.gossip.roster import switch_reports
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
-    FILES_MISSING,
-    Admit,
-    ChangeModel,
     Coverage,
-    Drained,
     Failed,
     Fetch,
     LedgerReceived,
@@ -58,24 +58,56 @@ from meshmoe.mesh.switching.machine import (
     Unshare,
     Wake,
 )
-from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, SharedRef, Switch, SwitchId
-from meshmoe.mesh.table.machine import WAIT_S_MAX
+from meshmoe.mesh.switching.records import (
+    EXPERTS_MAX,
+    NO_MODEL,
+    Failure,
+    Ledger,
+    ModelRef,
+    Outcome,
+    SharedRef,
+    Switch,
+    SwitchId,
+)
+from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network
-from meshmoe.node.served_model import MeshModel, RequestGate
 from meshmoe.node.switch.preparing import Candidate, Preparer, can_page, describe, describe_on_hub, failure, try_model
+from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.closing import close_weights, closed_on_error
 from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
 from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.progress import NodeProgress, mesh_progress
 from meshmoe.status.schema import SwitchStatus
-from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
-POLL_S = 0.1
-"""The interval at which timers, requests and coverage are checked while a switch is in progress."""
+
+class Host(Protocol):
+    """The part of `meshmoe.node.table.shared.SharedDriver` that a switch needs."""
+
+    network: Network | None
+    source: ModelSource | None
+
+    @property
+    def worker(self) -> Worker | None:
+        """The components of the shared model, if it is open."""
+
+    @property
+    def phase(self) -> Phase:
+        """What the node is doing."""
+
+    @property
+    def machine(self) -> ModelTable:
+        """The node's table of models."""
+
+    def update(self) -> None:
+        """Tell that table about a change."""
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait until a condition on the table, the switch or the mesh's gossip holds."""
 
 
 @dataclass
@@ -95,33 +127,27 @@ class SwitchDriver:
 
     Attributes:
         machine: The state machine that makes the decisions.
-        gate: Counts the running requests, and stops new ones before the model closes.
         offer: Returns the memory that the node would have for another model; None to ask its worker.
-        can_end_turn: Returns whether the current model has served the requests that it was loaded for.
     """
 
-    def __init__(self, settings: NodeSettings, change_model: Callable[[], None], host: MeshModel | None = None) -> None:
-        """Read the history of earlier processes. ``change_model`` has the ``host`` carry out `ChangeModel`."""
+    def __init__(self, settings: NodeSettings, host: Host | None = None) -> None:
+        """Read the history of earlier processes. Without a ``host``, it can only choose and open models."""
         self._settings = settings
-        self._change_model = change_model
-        self._host = host or MeshModel()
+        self._given_host = host
         self._history = self._written = read_history(settings.state_dir)
         self._has_file = (settings.state_dir / HISTORY_FILE).exists()
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
-        self.gate = RequestGate()
         self.offer: Callable[[], MemoryOffer | None] = lambda: None
-        self.can_end_turn: Callable[[], bool] = lambda: True
         self._assignment = _Assignment(None)
         self._candidates: dict[str, Candidate] = {}
         """The models that are kept open for a switch, by digest."""
         self._events: deque[SwitchEvent] = deque()
         self._changed = trio.Event()
-        self._pause = trio.CancelScope()
+        self._timer = trio.CancelScope()
         self._writing = trio.Lock()
         self._logged = self.ledger.latest
         self._checking: SwitchStatus | None = None
         self._paused = False
-        self._loading_until_s = -math.inf
 
     @property
     def ledger(self) -> Ledger:
@@ -134,9 +160,9 @@ class SwitchDriver:
         return msgspec.structs.replace(self._history, ledger=self.ledger)
 
     @property
-    def is_switching(self) -> bool:
-        """Whether the old model takes no more requests and the new one is not ready yet, so that they should wait."""
-        return not self._paused and (not self.gate.accepting or trio.current_time() < self._loading_until_s)
+    def _host(self) -> Host:
+        assert self._given_host is not None
+        return self._given_host
 
     # -- the machine ---------------------------------------------------------------------------------------------------
 
@@ -147,6 +173,7 @@ class SwitchDriver:
         self._events.append(event)
         if len(self._events) > 1:
             return
+        before = self.ledger, self.machine.report
         try:
             while self._events:
                 for effect in self.machine.handle(self._events[0], trio.current_time()):
@@ -154,6 +181,20 @@ class SwitchDriver:
                 self._events.popleft()
         finally:
             self._events.clear()
+        self._timer.deadline = self.machine.next_deadline()
+        if (self.ledger, self.machine.report) != before:
+            self.on_change()
+
+    def on_change(self) -> None:
+        """Tell the table that the ledger, or the node's progress toward its model, has changed."""
+        if self._given_host is not None:
+            self._given_host.update()
+
+    def publish(self) -> None:
+        """Publish the ledger and this node's report, if there has been a switch."""
+        network = None if self._given_host is None else self._given_host.network
+        if network is not None and self.ledger.latest is not None:
+            network.gossip.publish(self.ledger, self.machine.report)
 
     def receive(self, ledger: Ledger | None) -> None:
         """Merge the ledger from a member's handshake message."""
@@ -162,20 +203,14 @@ class SwitchDriver:
 
     def _carry_out(self, effect: SwitchEffect) -> None:
         match effect:
-            case Share(ledger, report):
+            case Share(ledger):
                 self._note(ledger)
-                if self._host.network is not None and ledger.latest is not None:
-                    self._host.network.gossip.publish(ledger, report)
+                self.publish()
                 self._changed.set()
             case Prepare(switch):
                 self._prepare_for(switch)
             case Fetch(experts):
                 self._assignment.fetch(experts)
-            case Admit(requests):
-                self.gate.accepting = requests
-                self._pause.cancel()
-            case ChangeModel():
-                self._change_model()
 
     def _prepare_for(self, switch: Switch | None) -> None:
         self._assignment.scope.cancel()
@@ -187,7 +222,7 @@ class SwitchDriver:
         if switch is None or switch == self._logged:
             return
         self._logged = switch
-        logger.log(logging.WARNING if switch.failure else logging.INFO, "%s", _story(switch))
+        logger.log(logging.WARNING if switch.failure else logging.INFO, "%s", _story(switch, ledger.stage_of(switch)))
         is_own = switch.by == self._settings.node and not switch.is_download
         if is_own and switch.model.origin and self._history.of_digest(switch.model.digest) is None:
             self._history = self._history.with_model(switch.model)  # If the switch fails, its download is not repeated.
@@ -205,34 +240,18 @@ class SwitchDriver:
     async def run(self) -> None:
         """Keep the history on disk and wake the machine, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._poll)
+            nursery.start_soon(self._keep_time)
             while True:
                 await self._changed.wait()
                 self._changed = trio.Event()
+                self._close_unneeded()
                 await self.save()
 
-    async def _poll(self) -> None:
+    async def _keep_time(self) -> None:
         while True:
-            switching = self.ledger.preparing or self.ledger.loading or self.is_switching
-            with trio.CancelScope() as self._pause:
-                if switching or self._host.network is None:
-                    await next_beat(POLL_S if switching else 10 * POLL_S)
-                else:
-                    await self._host.network.activity.next_beat(10 * POLL_S)
-            if self.is_switching and self._has_loaded():
-                self._loading_until_s = -math.inf
-            if not self.gate.accepting and self.gate.is_idle:
-                self.feed(Drained())
+            with trio.move_on_at(math.inf if self._paused else self.machine.next_deadline()) as self._timer:
+                await trio.sleep_forever()
             self.feed(self._coverage() if self.ledger.loading is not None else Wake())
-            self._close_unneeded()
-
-    def _has_loaded(self) -> bool:
-        """Return whether the new model serves, or the switch is over and waiting would not make it."""
-        try:
-            self._host.require_ready()
-        except MeshmoeError as error:
-            return self.ledger.loading is None and not isinstance(error, NotReadyError)
-        return True
 
     def _close_unneeded(self) -> None:
         """Close the models that the mesh no longer needs, so that `meshmoe rm` can delete them."""
@@ -240,7 +259,7 @@ class SwitchDriver:
             self._close(self._candidates.pop(digest))
 
     def _close(self, candidate: Candidate) -> None:
-        current = self._host.model_source
+        current = self._host.source
         if current is None or candidate.source.source is not current.source:
             close_weights(candidate.source.source)
 
@@ -248,7 +267,7 @@ class SwitchDriver:
         """Close the files of all models, because the node has stopped."""
         while self._candidates:
             self._close(self._candidates.popitem()[1])
-        if (current := self._host.model_source) is not None:
+        if (current := self._host.source) is not None:
             close_weights(current.source)
 
     def set_aside(self, source: ModelSource) -> None:
@@ -264,16 +283,16 @@ class SwitchDriver:
             return Coverage(None)
         fetched_bytes = sum(one.done_bytes for one in network.unit_client.transfers.values())
         if worker is None:
-            return Coverage((self._host.model_source is not None, fetched_bytes))
+            return Coverage((self._host.source is not None, fetched_bytes))
         lacking = worker.coverage.lacking()
-        obstacle = ""
+        obstacle = None
         views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
         if lacking and all(view.info is not None and view.info.state != "starting" for view in views):
             problem = worker.coverage.problem(worker.missing_bytes)
             if isinstance(problem, ExpertUnavailableError) and network.peers.lost:
-                obstacle = f"no running node has {len(lacking)} of its experts"
+                obstacle = Failure(Outcome.NO_FILES, f"no running node has {len(lacking)} of its experts")
             elif isinstance(problem, CapacityError):
-                obstacle = str(problem)
+                obstacle = Failure(Outcome.NO_CAPACITY, str(problem))
         return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), not lacking, obstacle)
 
     async def save(self, *, even_if_unchanged: bool = False) -> None:
@@ -297,8 +316,9 @@ class SwitchDriver:
         """Drop the ledger of a mesh that this node is not going back to. The file is kept until `joined`."""
         self.machine = SwitchMachine(DEFAULT, self._settings.node, Ledger())
         self._history = self._written = msgspec.structs.replace(self._history, ledger=Ledger())
-        if self._host.network is not None:
-            self._host.network.gossip.publish(self.ledger, self.machine.report)
+        if self._given_host is not None and self._given_host.network is not None:
+            self._given_host.network.gossip.publish(self.ledger, self.machine.report)
+        self.on_change()
 
     def keep_choice(self, choice: Choice | None) -> None:
         """Record the model that the node returns to when its files are back, or that there is none."""
@@ -312,7 +332,7 @@ class SwitchDriver:
     def model_warning(self) -> str:
         """Return why the node does not serve the model that the user chose, or nothing."""
         choice = self._history.choice
-        source = self._host.model_source
+        source = self._host.source
         digest = NO_MODEL.digest if self._host.phase == "idle" else source and source.manifest.model_digest
         if choice is None or digest in (None, choice.model.digest):
             return ""
@@ -329,20 +349,18 @@ class SwitchDriver:
         """Take no further part in switches, because the node is leaving."""
         self._paused = True
         self._prepare_for(None)
+        self._timer.deadline = math.inf
 
-    async def follow(self, network: Network) -> None:
-        """Exchange ledgers and reports with the peers, until cancelled."""
-        if self.ledger.latest is not None:
-            network.gossip.publish(self.ledger, self.machine.report)
-        while True:
-            views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
-            reports = switch_reports(network.gossip.view.nodes, self._settings.node, self.ledger)
-            if reports != self.machine.peers:
-                self.feed(PeersChanged(reports))
-            for view in views:
-                if view.ledger != self.ledger:
-                    self.receive(view.ledger)
-            await network.gossip.changes.wait()
+    def follow(self, network: Network) -> None:
+        """Take in the peers' ledgers and reports, and how much of a model that is loading they hold."""
+        views = network.gossip.view.nodes
+        for view in [view for node, view in views.items() if node != self._settings.node]:
+            if view.ledger != self.ledger:
+                self.receive(view.ledger)
+        if (reports := switch_reports(views, self._settings.node, self.ledger)) != self.machine.peers:
+            self.feed(PeersChanged(reports))
+        if self.ledger.loading is not None:
+            self.feed(self._coverage())
 
     async def serve(self, network: Network, server: UnitServer, source: ModelSource | None) -> None:
         """Prepare for each proposal while the node has this model, or none, until cancelled."""
@@ -376,7 +394,7 @@ class SwitchDriver:
         if candidate is not None:
             self._candidates[switch.model.digest] = candidate
         await trio.lowlevel.checkpoint()
-        preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed, self.can_end_turn)
+        preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed, self._until_turn_may_end)
         self._assignment.fetch = preparer.fetch
         try:
             await preparer.run(candidate, self._host.worker, in_service=in_service, offer=self.offer())
@@ -385,11 +403,12 @@ class SwitchDriver:
                 self._candidates[switch.model.digest] = preparer.candidate
         return preparer.leftover
 
-    def drop_model(self, *, loads: bool) -> None:
-        """Report that the node has closed its model. Requests wait if it ``loads`` another."""
+    async def _until_turn_may_end(self) -> None:
+        await self._host.until(lambda: self._host.machine.can_end_turn)
+
+    def drop_model(self) -> None:
+        """Report that the node has closed its model."""
         self._prepare_for(None)
-        self.gate.accepting = True
-        self._loading_until_s = trio.current_time() + WAIT_S_MAX if loads else -math.inf
         self.feed(ModelDropped())
 
     # -- models on this node -------------------------------------------------------------------------------------------
@@ -516,14 +535,9 @@ class SwitchDriver:
         ref = wanted.ref
         self.feed(Propose(ref, ledger.model or NO_MODEL, _wall_ms(), can_page(ref), wanted.may_sleep, is_turn=True))
         own = self.ledger.last_id
-        while switch := next(
-            (one for one in (self.ledger.decided, self.ledger.proposed) if one and one.id == own), None
-        ):
-            if switch.failure:
-                raise self._turn_error(switch)
-            if switch.stage == "held" or self._paused:
-                return
-            await trio.sleep(POLL_S)
+        await self._host.until(lambda: (switch := self.ledger.find(own)) is None or switch.outcome or self._paused)
+        if (switch := self.ledger.find(own)) is not None and switch.has_failed:
+            raise self._turn_error(switch)
 
     def _turn_error(self, switch: Switch) -> MeshmoeError:
         network = self._host.network
@@ -531,7 +545,7 @@ class SwitchDriver:
         words = f"the mesh cannot load {switch.model.name}: {switch.failure}"
         if absent:
             words += f"; start {in_words([record.node for record in absent])}"
-        elif FILES_MISSING in switch.failure:
+        elif switch.outcome == Outcome.NO_FILES:
             words += "; share it again with `meshmoe model use NAME`"
         return NotReadyError(words)
 
@@ -555,22 +569,23 @@ class SwitchDriver:
         if others and self.ledger.model_digest == digest:
             with suppress(MeshmoeError):  # The mesh then serves none until a request asks again.
                 await self.take_turn(others[0].ref.digest)
-        while (switch := self.ledger.preparing or self.ledger.loading) is not None and not self._paused:
-            if not switch.is_turn:
-                raise RequestError(f"the mesh is switching to {switch.model.name}: try again then", http_status=409)
-            await trio.sleep(POLL_S)
+        await self._host.until(lambda: (switch := self._in_progress()) is None or not switch.is_turn)
+        if (switch := self._in_progress()) is not None:
+            raise RequestError(f"the mesh is switching to {switch.model.name}: try again then", http_status=409)
         current = self.ledger.model or self._require_model()
         listed = self.ledger.shared_models or (SharedRef(current),)
         dropped = next((one.ref for one in listed if one.ref.digest == digest), None)
         if dropped is not None:  # or another node has just done the same
             self.feed(Unshare(dropped, _wall_ms()))
         await self.save()
-        while self.machine.report.model_digest in (digest, None) and not self._paused:  # noqa: ASYNC110 - rare
-            await trio.sleep(POLL_S)
+        await self._host.until(lambda: self.machine.report.model_digest not in (digest, None) or self._paused)
+
+    def _in_progress(self) -> Switch | None:
+        return None if self._paused else self.ledger.preparing or self.ledger.loading
 
     def _require_model(self) -> ModelRef:
         """Return the node's model, or refuse a command that comes while there is none."""
-        source = self._host.model_source
+        source = self._host.source
         if self.machine.report.model_digest == NO_MODEL.digest and not self._paused:
             return NO_MODEL
         known = self._history.of_digest(source.manifest.model_digest) if source is not None else None
@@ -596,9 +611,7 @@ class SwitchDriver:
         with self._checking_model(name):
             try:
                 ref = await trio.to_thread.run_sync(describe_on_hub, self._settings, name, abandon_on_cancel=True)
-            except MeshmoeError as error:
-                if "$" not in str(error):
-                    raise
+            except (ConfigError, HubAccessError, UnknownModelError) as error:
                 advice = "The nodes need that when they start; `meshmoe pull NAME` instead downloads all of it here"
                 raise type(error)(f"{error}. {advice}") from None
             for known in [one.ref for one in self._history.models if one.ref.origin == ref.origin]:
@@ -618,7 +631,7 @@ class SwitchDriver:
 
         with self._checking_model(path.name) as checking:
             previous = self._require_model()
-            if (source := self._host.model_source) and source.store is not None and source.path == path:
+            if (source := self._host.source) and source.store is not None and source.path == path:
                 return previous  # this process has the store locked
             source = await open_model(path, self._settings.cache_dir, progress, asked=asked)
             with closed_on_error(source.source):
@@ -634,40 +647,44 @@ class SwitchDriver:
 
     async def _outcome(self, switch_id: SwitchId, model: ModelRef) -> None:
         """Wait until this node serves the model of a switch, or of a later one that has the same model."""
-        until_s = math.inf
-        while True:
-            ledger = self.ledger
-            switch = next((one for one in (ledger.decided, ledger.proposed) if one and one.id == switch_id), None)
-            switch = switch or ledger.latest
-            assert switch is not None
-            if model.digest == download_digest(switch.model.origin):
-                model = switch.model
-            if (
-                switch.id != switch_id
-                and switch.is_turn
-                and any(one.ref.digest == model.digest for one in ledger.shared_models)
-            ):
-                return  # It has been loaded, and requests for another model have been waiting.
-            if switch.model.digest != model.digest:
-                raise MeshmoeError(f"{switch.by} has asked for {switch.model.name} meanwhile, which takes precedence")
-            if switch.failure:
-                raise (CapacityError if "capacity" in switch.failure else MeshmoeError)(_story(switch))
-            if self._paused:
-                raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
-            is_held = switch.stage == "held" and self.machine.report.model_digest == model.digest
-            if is_held and self._host.phase == "asleep":
-                return
-            if is_held and self._host.worker:
-                until_s = min(until_s, trio.current_time() + DEFAULT.revert_s)  # a holder may have died since
-                if self._host.worker.problem() is None or trio.current_time() > until_s:
-                    return
-            await trio.sleep(POLL_S)
+        host = self._host
+        await host.until(lambda: self._has_ended(switch_id, model))
+        ledger = self.ledger
+        switch = self._successor(switch_id)
+        if switch.id != switch_id and switch.is_turn and self._is_shared(model):
+            return  # It has been loaded, and requests for another model have been waiting.
+        if not _is_for(switch, model):
+            raise MeshmoeError(f"{switch.by} has asked for {switch.model.name} meanwhile, which takes precedence")
+        if switch.has_failed:
+            story = _story(switch, ledger.stage_of(switch))
+            if switch.outcome == Outcome.NO_FILES:
+                raise RequestError(story, code="model_files_missing", http_status=409)
+            raise CapacityError(story) if switch.outcome == Outcome.NO_CAPACITY else MeshmoeError(story)
+        if self._paused:
+            raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
+        with trio.move_on_after(DEFAULT.revert_s):  # A holder may have died since.
+            await host.until(lambda: host.worker is None or host.worker.problem() is None)
+
+    def _successor(self, switch_id: SwitchId) -> Switch:
+        """Return a switch, or the one that has replaced it."""
+        switch = self.ledger.find(switch_id) or self.ledger.latest
+        assert switch is not None
+        return switch
+
+    def _is_shared(self, model: ModelRef) -> bool:
+        refs = (one.ref for one in self.ledger.shared_models)
+        return any(model.digest in (ref.digest, download_digest(ref.origin)) for ref in refs)
+
+    def _has_ended(self, switch_id: SwitchId, model: ModelRef) -> bool:
+        switch = self._successor(switch_id)
+        if self._paused or switch.has_failed or not _is_for(switch, model):
+            return True
+        is_held = switch.outcome == Outcome.HELD and self.machine.report.model_digest == switch.model.digest
+        return is_held and (self._host.worker is not None or self._host.phase == Phase.ASLEEP)
 
     async def until_preparing(self) -> None:
         """Wait until the nodes prepare for a switch."""
-        while self.ledger.preparing is None:
-            await self._changed.wait()
-            await trio.sleep(POLL_S)  # `run` replaces the event meanwhile
+        await self._host.until(lambda: self.ledger.preparing)
 
     def status(self) -> SwitchStatus | None:
         """Describe the switch that is in progress, or else the last one."""
@@ -678,13 +695,13 @@ class SwitchDriver:
             model=switch.model.name,
             previous=switch.previous.name,
             by=switch.by,
-            stage=switch.stage,
+            stage=self.ledger.stage_of(switch),
             failure=switch.failure,
         )
-        if not self.gate.accepting and not switch.failure:
+        if self.machine.is_outdated and not switch.failure:
             status.stage = "draining"
-            status.waiting_for = list(self.machine.busy_nodes())
-        elif switch.stage == "preparing":
+            status.waiting_for = list(self._host.machine.busy_nodes())
+        elif status.stage == "preparing":
             everyone = self.machine.preparations()
             reported = {node: one for node, one in everyone.items() if one is not None}
             status.is_download = switch.is_download
@@ -700,11 +717,16 @@ class SwitchDriver:
         return status
 
 
+def _is_for(switch: Switch, model: ModelRef) -> bool:
+    """Return whether a switch brings a model, which may have been described before its download."""
+    return model.digest in (switch.model.digest, download_digest(switch.model.origin))
+
+
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _story(switch: Switch) -> str:
+def _story(switch: Switch, stage: str) -> str:
     """Describe a switch's stage in one line."""
     new = switch.model.name
     old = switch.previous.name
@@ -712,14 +734,12 @@ def _story(switch: Switch) -> str:
         return f"the mesh no longer shares {old}"
     if switch.is_download and not switch.failure:
         return f"{switch.by} asks to share {new}: each node downloads its part"
-    if switch.previous == NO_MODEL and switch.stage != "held":
-        return (
-            f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{switch.stage} {new} on all nodes"
-        )
+    if switch.previous == NO_MODEL and stage != "held":
+        return f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{stage} {new} on all nodes"
     return {
         "preparing": f"{switch.by} asks to switch from {old} to {new}: preparing",
         "refused": f"the mesh keeps {old} and does not switch to {new}: {switch.failure}",
         "loading": f"the mesh switches from {old} to {new}",
         "reverted": f"the mesh returns to {old}, because {new} could not be loaded: {switch.failure}",
         "held": f"the mesh serves {new}",
-    }[switch.stage]
+    }[stage]

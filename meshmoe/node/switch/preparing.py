@@ -7,7 +7,7 @@ __lazy_modules__ = ["meshmoe.library.hub.parts"]
 import gc
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -37,6 +37,7 @@ from meshmoe.mesh.switching.records import (
     REVISION_CHARS_MAX,
     TEXT_CHARS_MAX,
     ModelRef,
+    Outcome,
     Preparation,
     Switch,
 )
@@ -65,8 +66,6 @@ REPORT_S = 0.5
 
 _RATE_REPORTS = 20
 """The reported rate is that since so many reports ago."""
-
-_TURN_POLL_S = 0.05
 
 _BATCHES_AT_ONCE = 4
 """Batches of experts that are fetched concurrently, so that the link stays busy while one is verified and written."""
@@ -171,7 +170,8 @@ def can_page(model: ModelRef) -> bool:
 def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
     """Return the event that ends a switch because of an error on a node."""
     what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}".rstrip(": ")
-    return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode())
+    outcome = Outcome.NO_CAPACITY if isinstance(error, CapacityError) else Outcome.FAILED
+    return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode(), outcome)
 
 
 def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None) -> int:
@@ -215,13 +215,13 @@ class Preparer:
         switch: Switch,
         machine: SwitchMachine,
         feed: Callable[[SwitchEvent], None],
-        can_end_turn: Callable[[], bool] = lambda: True,
+        until_turn_may_end: Callable[[], Awaitable[None]],
     ) -> None:
         """Create the preparer for the proposal ``switch``. ``feed`` delivers progress and failure to the machine.
 
-        It is ready for a turn only once ``can_end_turn`` returns True.
+        It is ready for a turn only once ``until_turn_may_end`` has returned.
         """
-        self._can_end_turn = can_end_turn
+        self._until_turn_may_end = until_turn_may_end
         self._settings = settings
         self._network = network
         self._server = server
@@ -309,8 +309,7 @@ class Preparer:
             self._done_bytes = candidate.source.source.trunk_bytes
             self._report(**self._has(candidate))
         if self._switch.is_turn:
-            while not self._can_end_turn():  # noqa: ASYNC110 - rare, and one task
-                await trio.sleep(_TURN_POLL_S)
+            await self._until_turn_may_end()
             return candidate
         if candidate.arithmetic is None and not in_service:
             _, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, candidate.source)

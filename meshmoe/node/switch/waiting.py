@@ -15,8 +15,8 @@ from meshmoe.mesh.gossip.messages import pack, pack_bitmap
 from meshmoe.mesh.gossip.roster import Views
 from meshmoe.mesh.gossip.whereabouts import Waiting, WaitingModel
 from meshmoe.mesh.memory.division import holdable_bytes
-from meshmoe.mesh.switching.machine import FILES_MISSING, obstacle_to
-from meshmoe.mesh.switching.records import EXPERTS_MAX, ModelRef, Preparation
+from meshmoe.mesh.switching.machine import obstacle_to
+from meshmoe.mesh.switching.records import EXPERTS_MAX, ModelRef, Outcome, Preparation
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.local import is_store
 from meshmoe.model.store.manifest import read_manifest
@@ -123,7 +123,9 @@ def add_turn_needs(peers: Sequence[PeerStatus], models: Sequence[ModelRef], view
 
 def _lack(model: ModelRef, nodes: Mapping[NodeId, Preparation]) -> str:
     obstacle = obstacle_to(model, nodes, forced=can_page(model))
-    return obstacle and ("files" if obstacle.startswith(FILES_MISSING) else "memory")
+    if obstacle is None:
+        return ""
+    return "files" if obstacle.outcome == Outcome.NO_FILES else "memory"
 
 
 def _describe(needs: Mapping[str, str]) -> list[str]:

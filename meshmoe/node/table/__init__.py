@@ -1,1 +1,1 @@
-"""Drives a node's table of models (`meshmoe.mesh.table`): loads them, measures their memory, and holds requests."""
+"""Drives a node's table of models (`meshmoe.mesh.table`): gives each a runner, and holds requests."""

@@ -18,6 +18,7 @@ from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.mesh.table.events import ModelMemory
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import small_files_stamp, weight_files
 from meshmoe.model.store.forms import may_write_files
@@ -31,6 +32,7 @@ from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.availability import Availability, OwnState
+from meshmoe.status.context import LastContext
 
 
 class Share(NamedTuple):
@@ -39,20 +41,27 @@ class Share(NamedTuple):
     Attributes:
         planned: The experts that its plan gave to it.
         capacity_bytes, can_page: See `Stored`.
-        ram_bytes: The RAM that it had taken, or had been promised.
+        ram_bytes: The RAM that it had taken or had been promised, with the smallest KV cache that it accepts.
+        lendable_bytes: What that cache has beyond it, unless small models need it.
+        context: The context that it had, if it has been loaded.
     """
 
     planned: tuple[ExpertId, ...]
     capacity_bytes: int
     can_page: bool
-    ram_bytes: int
+    ram_bytes: int = 0
+    lendable_bytes: int = 0
+    context: LastContext | None = None
 
     @classmethod
-    def of(cls, worker: Worker) -> Share:
+    def of(cls, worker: Worker, memory: ModelMemory, context: LastContext) -> Share:
         """Return the part that a worker has now."""
         capacity_bytes = worker.custody.budget.memory_bytes * 100 // worker.compact_percent
-        ram_bytes = worker.serving.account.usage().booked_bytes
-        return cls(tuple(worker.custody.wanted), capacity_bytes, worker.maps_experts, ram_bytes)
+        ram_bytes = memory.booked_bytes - memory.lendable_bytes
+        lendable_bytes = memory.lendable_bytes + memory.lent_bytes
+        return cls(
+            tuple(worker.custody.wanted), capacity_bytes, worker.maps_experts, ram_bytes, lendable_bytes, context
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,4 +178,4 @@ def _expected_share(settings: NodeSettings, source: ModelSource, needs: ModelNee
         capacity_bytes = holdable_bytes(idle_offer(settings), needs)
     except CapacityError:
         capacity_bytes = 0
-    return Share((), capacity_bytes, has_files and are_experts_large(needs.expert_bytes_max, needs.expert_bytes), 0)
+    return Share((), capacity_bytes, has_files and are_experts_large(needs.expert_bytes_max, needs.expert_bytes))

@@ -1,56 +1,47 @@
-"""Carries out what the table of models decides, and makes requests wait for it.
-
-Each model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
-for, and an error ends that model and nothing else. A waiting request sleeps until the table admits or refuses it.
-"""
+"""Carries out what the table of models decides: gives each open model a `Runner`, and makes requests wait."""
 
 from __future__ import annotations
 
-import copy
-import gc
 import logging
 import math
 import time
-import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
-from dataclasses import dataclass, field, replace
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, Protocol
 
 import trio
 
-from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, cause
+from meshmoe.core.errors import NotReadyError
 from meshmoe.core.resources import is_memory_limited, memory
 from meshmoe.core.system import system
-from meshmoe.core.units import format_size
+from meshmoe.mesh.switching.target import Reason, Unloading
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry
-from meshmoe.mesh.table.events import Measured, MemoryInUseError, ModelKey, Request, SharedModel
+from meshmoe.mesh.table.events import Measured, ModelKey, Request, SharedModel
 from meshmoe.mesh.table.machine import WAIT_S_MAX, ModelTable
-from meshmoe.node.serving.account import MemoryAccount, Usage
+from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.requests import Meters
+from meshmoe.node.table.runner import Answer, Opener, Runner, Sharing
+from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 
 FREE_BYTES_MIN = 256 << 20
 """Memory that local models leave to the rest of the machine."""
 
-type Opener = Callable[[Any, "Reserve", Meters], AbstractAsyncContextManager[Any]]
-"""Loads the local model with some key for the duration of a block."""
 
+class Mesh(Protocol):
+    """The mesh's side of the table; see `meshmoe.node.table.shared.SharedDriver`."""
 
-class Sharing(Protocol):
-    """What the mesh attaches to the table's shared models."""
+    meters: Meters
+
+    def sharing_of(self, key: ModelKey) -> Sharing | None:
+        """Return what the mesh adds to a model's runner, if it shares that model."""
 
     def update(self) -> None:
         """Feed the table the state of the mesh."""
-
-    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
-        """Load the shared model, and serve it together with the peers for the duration of the block."""
-
-    def fail(self, error: BaseException) -> MeshmoeError | None:
-        """Handle an error of the shared model. Returns the error for its requests, unless they can go on waiting."""
 
     def take_turn(self, key: SharedModel) -> None:
         """Have the mesh change to another of its shared models."""
@@ -58,41 +49,18 @@ class Sharing(Protocol):
     def publish(self) -> None:
         """Publish the table's report if it has changed, and keep the node from being idle while it has requests."""
 
-    def pin(self, stack: ExitStack) -> Any:
-        """Return the current shared model for one request, which ends with ``stack``."""
-
-
-@dataclass(eq=False)
-class _Answer:
-    """The table's answer to a request or to a need for memory, which a task waits for."""
-
-    arrived: trio.Event = field(default_factory=trio.Event)
-    value: Any = None
-    error: MeshmoeError | None = None
-    stack: ExitStack = field(default_factory=ExitStack)
-
-    def give(self, value: Any = None, error: MeshmoeError | None = None) -> None:
-        self.value = value
-        self.error = error
-        self.arrived.set()
-
-    def result(self) -> Any:
-        if self.error is not None:
-            raise copy.copy(self.error)  # Several requests get one error, and each adds its own traceback.
-        return self.value
-
 
 class TableDriver:
     """Connects a `ModelTable` to a node's models. All methods need the trio thread.
 
     Attributes:
         machine: The state machine that makes the decisions.
-        sharing: Attaches the mesh to the shared models; None on a node without a mesh.
-        loaded: The local models that are open.
-        accounts: The memory accounts of all open models.
+        mesh: Has the shared models; None on a node without a mesh.
+        runners: The runner of each entry that is not closed.
+        unloaded: Why each model that has been loaded is so no longer.
         meters: Request statistics by the name of a local model, which outlast unloading.
         counts: By that name, the number of ``requests``, ``loads`` and ``load_failures``.
-        sizing: Held while an engine measures the free memory and takes its VRAM, which no booking covers.
+        sizing: See `Runner`.
         is_ending: Whether the process is about to end, so that no time is spent on returning memory.
         on_change: Called when a model has been loaded or unloaded.
         on_use: Called when a request begins or ends to use one.
@@ -100,36 +68,50 @@ class TableDriver:
 
     def __init__(self, machine: ModelTable) -> None:
         self.machine = machine
-        self.sharing: Sharing | None = None
-        self.loaded: dict[Any, Any] = {}
-        self.accounts: dict[ModelKey, MemoryAccount] = {}
+        self.mesh: Mesh | None = None
+        self.runners: dict[ModelKey, Runner] = {}
+        self.unloaded: dict[ModelKey, Unloading] = {}
         self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
         self.sizing = trio.Lock()
         self.is_ending = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_use: Callable[[], None] = lambda: None
-        self._answers: dict[Request | ModelKey, _Answer] = {}
-        self._lives: dict[ModelKey, trio.CancelScope] = {}
+        self._answers: dict[Request, Answer] = {}
         self._events: deque[events.TableEvent] = deque()
-        self._stepped = trio.Event()
+        self._conditions: dict[trio.Event, Callable[[], object]] = {}
         self._timer = trio.CancelScope()
-        self._host: Callable[[ModelKey], None] | None = None
+        self._host: Callable[[Runner], None] | None = None
+
+    @classmethod
+    def of(cls, settings: NodeSettings | None) -> TableDriver:
+        """Create a node's table of models, or one that stays empty for a program's own service."""
+        if settings is None:
+            return cls(ModelTable(0.0, 0))
+        limits = settings.keep_alive_s, settings.local_memory_bytes, settings.shared_keep_alive_s
+        return cls(ModelTable(*limits, settings.node))
 
     async def run(self, opener: Opener, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host the models until cancelled. ``opener`` loads the local ones."""
         async with trio.open_nursery() as nursery:
-            self._host = lambda key: nursery.start_soon(self._live, key, opener, name=f"model {key.name}")
+            self._host = lambda runner: nursery.start_soon(self._run, runner, opener, name=f"model {runner.key.name}")
             try:
                 task_status.started()
                 while True:
                     with trio.move_on_at(self.machine.next_deadline()) as self._timer:
                         await trio.sleep_forever()
-                    self.feed(events.Tick())
+                    self.refresh()
             finally:
                 self._host = None  # Here, because other tasks run between the nursery's closing and its exit.
 
     # -- the machine ---------------------------------------------------------------------------------------------------
+
+    def refresh(self) -> None:
+        """Give the machine the time, and the latest state of the mesh."""
+        if self.mesh is None:
+            self.feed(events.Tick())
+        else:
+            self.mesh.update()
 
     def feed(self, event: events.TableEvent) -> None:
         """Pass an event to the machine and carry out its effects. Events that those cause are handled afterwards."""
@@ -143,54 +125,83 @@ class TableDriver:
                 self._events.popleft()
         finally:
             self._events.clear()
-        if self.sharing is not None:
-            self.sharing.publish()
+        if self.mesh is not None:
+            self.mesh.publish()
         self._timer.deadline = self.machine.next_deadline()
-        self._stepped.set()
-        self._stepped = trio.Event()
+        for holds, condition in self._conditions.items():
+            if condition():
+                holds.set()
 
     def _carry_out(self, effect: events.TableEffect) -> None:
         match effect:
             case events.Admit(request):
-                answer = self._answers[request]
-                is_shared = isinstance(request.key, SharedModel)
-                answer.give(
-                    self.sharing.pin(answer.stack) if self.sharing and is_shared else self.loaded.get(request.key)
-                )
-            case events.Reject(asker, error) | events.Refuse(asker, error) if asker in self._answers:
-                self._answers[asker].give(error=error)
-            case events.Grant(key, spare_bytes) if key in self._answers:
-                self._answers[key].give(spare_bytes)
+                self._answers[request].give(None if request.key is None else self.runners[request.key].model)
+            case events.Reject(request, error):
+                self._answers[request].give(error=error)
+            case events.Grant(key, spare_bytes):
+                self.runners[key].answer.give(spare_bytes)
+            case events.Refuse(key, error):
+                self.runners[key].answer.give(error=error)
+            case events.Lend(key, size_bytes):
+                self.runners[key].lend(size_bytes)
             case events.Measure():
                 self.feed(self.measure())
             case events.TakeTurn(key):
-                assert self.sharing is not None
-                self.sharing.take_turn(key)
-            case events.Open(key) if self._host is not None:
-                self._lives[key] = trio.CancelScope()
-                self._host(key)
+                assert self.mesh is not None
+                self.mesh.take_turn(key)
             case events.Open(key):
-                self.feed(events.Closed(key, NotReadyError("this node is not running: ask another node")))
+                self._open(key)
             case events.Close(key):
-                self._lives[key].cancel()
+                self.runners[key].close()
 
-    def measure(self) -> Measured:
-        """Measure the free memory, and the accounts of the open models."""
-        usages = {key: account.usage() for key, account in self.accounts.items()}
-        shared_bytes = sum(usage.promised_bytes for key, usage in usages.items() if isinstance(key, SharedModel))
-        local_bytes = Usage.sum_of(usages.values()).promised_bytes - shared_bytes
-        return Measured(
-            free_bytes=memory().available_bytes - FREE_BYTES_MIN - local_bytes,
-            promised_bytes=shared_bytes,
-            booked_bytes={key: usage.booked_bytes for key, usage in usages.items()},
-            vram_bytes={key: usage.vram_bytes for key, usage in usages.items()},
-            is_limited=is_memory_limited(),
-        )
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait until a condition holds. It is checked after each step, which every change of the mesh's state takes."""
+        while not condition():
+            holds = trio.Event()
+            self._conditions[holds] = condition
+            try:
+                await holds.wait()
+            finally:
+                del self._conditions[holds]
 
-    async def until(self, is_so: Callable[[], object]) -> None:
-        """Wait until something about the table is so. Each step wakes the caller, so this is not for requests."""
-        while not is_so():
-            await self._stepped.wait()
+    # -- runners -------------------------------------------------------------------------------------------------------
+
+    def _open(self, key: ModelKey) -> None:
+        if self._host is None:
+            self.feed(events.Closed(key, NotReadyError("this node is not running: ask another node")))
+            return
+        sharing = None if self.mesh is None else self.mesh.sharing_of(key)
+        meters = self.meters[key.name] if self.mesh is None or sharing is None else self.mesh.meters
+        self.runners[key] = Runner(self, self.machine.entries[key], meters, sharing)
+        self._host(self.runners[key])
+
+    async def _run(self, runner: Runner, opener: Opener) -> None:
+        key = runner.key
+        error = None
+        try:
+            error = await runner.run(opener)
+            if error is not None and runner.sharing is None:
+                self.counts[key.name]["load_failures"] += 1
+            if (
+                (unloading := runner.entry.unloading) is not None
+                and runner.entry.state == "closing"
+                and not self.is_ending
+            ):
+                self.unloaded[key] = unloading
+                logger.info("unloaded %s, because %s", key.name, unloading)
+        finally:
+            del self.runners[key]
+            self.feed(events.Closed(key, error))
+        self.on_change()
+
+    def note_loaded(self, runner: Runner) -> None:
+        """Let requests use a runner's model."""
+        if runner.sharing is None:
+            self.counts[runner.key.name]["loads"] += 1
+        self.unloaded.pop(runner.key, None)
+        self.feed(events.Opened(runner.key))
+        self.feed(self.measure())  # A KV cache may have lent more than it turns out to need.
+        self.on_change()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -211,20 +222,18 @@ class TableDriver:
         key = request.key
         if key is not None and not isinstance(key, SharedModel):
             self.counts[key.name]["requests"] += 1
-        if self.sharing is not None:
-            self.sharing.update()
-        answer = _Answer()
+        self.refresh()
+        answer = Answer()
         self._answers[request] = answer
         try:
-            with answer.stack:
-                self.feed(events.Asked(request, keep_alive_s))
-                self.on_use()
-                while not answer.arrived.is_set():
-                    with trio.move_on_after(WAIT_S_MAX) as limit:
-                        await answer.arrived.wait()
-                    if limit.cancelled_caught:  # A node that is still reading its first model has no timer yet.
-                        self.feed(events.Tick())
-                yield answer.result()
+            self.feed(events.Asked(request, keep_alive_s))
+            self.on_use()
+            while not answer.arrived.is_set():
+                with trio.move_on_after(WAIT_S_MAX) as limit:
+                    await answer.arrived.wait()
+                if limit.cancelled_caught:  # A node that is still reading its first model has no timer yet.
+                    self.refresh()
+            yield answer.result()
         finally:
             self.feed(events.Ended(request, is_use))
             del self._answers[request]
@@ -237,10 +246,10 @@ class TableDriver:
 
     def expires_s(self, key: ModelKey) -> int | None:
         """Return the Unix time at which this node closes a model if it stays idle; None for never."""
-        entry = self.machine.entries.get(key) or Entry(key)
+        entry = self.machine.entry_of(key)
         if entry.users:  # Its keep-alive time has yet to begin. Ollama's clients show a past time as "Stopping...".
             entry = replace(entry, used_s=trio.current_time())
-        left_s = max(0.0, self.machine.expires_s(entry) - trio.current_time())
+        left_s = max(0.0, entry.expires_s - trio.current_time())
         return None if left_s == math.inf else round(time.time() + left_s)
 
     # -- local models --------------------------------------------------------------------------------------------------
@@ -248,7 +257,12 @@ class TableDriver:
     @property
     def local_entries(self) -> list[Entry]:
         """The entries of the models that are not shared."""
-        return [entry for entry in self.machine.entries.values() if not entry.is_shared]
+        return [entry for entry in self.machine.entries.values() if entry.slot is not self.machine.shared]
+
+    @property
+    def loaded(self) -> dict[Any, Any]:
+        """The local models that are open."""
+        return {key: one.model for key, one in self.runners.items() if one.model is not None and one.sharing is None}
 
     async def unload(self, model: ModelKey | str) -> bool:
         """Close a local model, by its key or name, and return whether it is gone. A busy one goes when it is idle."""
@@ -261,93 +275,35 @@ class TableDriver:
         await self.until(lambda: not any(entry.state == "closing" and not entry.requests for entry in named()))
         return not named()
 
-    def keep_only(self, keys: Collection[ModelKey]) -> None:
-        """Close the local models whose files were deleted or replaced, as soon as they are idle."""
+    def keep_only(self, keys: Collection[ModelKey], reason: Reason = Reason.FILES) -> None:
+        """Close the other local models as soon as they are idle. By default, their files are gone."""
         for entry in self.local_entries:
             if entry.key not in keys:
-                self.feed(events.Stopped(entry.key))
+                self.feed(events.Stopped(entry.key, reason))
 
     async def drain(self) -> None:
-        """Wait until all local models have closed."""
-        self.keep_only(())
-        await self.until(lambda: not self.local_entries)
-
-    # -- opening and closing -------------------------------------------------------------------------------------------
-
-    async def _live(self, key: ModelKey, opener: Opener) -> None:
-        """Open a model, keep it until it is to close, and free its memory."""
-        marker = _Cycle()
-        error = None
-        reserve = Reserve(self, key)
-        try:
-            try:
-                with self._lives[key], closing(reserve.account):
-                    await self._load_and_keep(key, opener, reserve)
-            except Exception as group:
-                error = self._note_failure(key, cause(group))
-            leftover = weakref.ref(marker)
-            del marker
-            # A refusal for memory in use is frequent, and has read only headers.
-            if not isinstance(error, MemoryInUseError) and not self.is_ending:
-                free_memory(leftover)
-        finally:
-            del self._lives[key]
-            if key in self._answers:  # A request that was interrupted still waits for a lease.
-                self._answers[key].give(error=NotReadyError(f"{key.name} has been unloaded: try again"))
-            self.feed(events.Closed(key, error))
-        self.on_change()
-
-    async def _load_and_keep(self, key: ModelKey, opener: Opener, reserve: Reserve) -> None:
-        began_s = trio.current_time()
-        sharing = self.sharing if isinstance(key, SharedModel) else None
-        async with opener(key, reserve, self.meters[key.name]) if sharing is None else sharing.open(reserve) as model:
-            await trio.lowlevel.checkpoint_if_cancelled()
-            try:
-                # From now on, closing cancels only this wait, so that the model's tasks can end in order.
-                with trio.CancelScope() as self._lives[key]:
-                    self.accounts[key] = reserve.account
-                    if sharing is None:
-                        size = format_size(reserve.account.usage().booked_bytes)
-                        logger.info("loaded %s in %.1f s (%s)", key.name, trio.current_time() - began_s, size)
-                        self.counts[key.name]["loads"] += 1
-                        self.loaded[key] = model
-                    self.feed(events.Opened(key))
-                    self.on_change()
-                    await trio.sleep_forever()
-            finally:
-                self.feed(self.measure())  # Other models count on this memory until it is free.
-                self.loaded.pop(key, None)
-                del self.accounts[key]
-                self.feed(events.Closing(key))
-        logger.info("unloaded %s", key.name)
-
-    def _note_failure(self, key: ModelKey, error: BaseException) -> MeshmoeError | None:
-        """Report a model's error. Returns the error for its waiting requests; None if they are to load it again."""
-        if self.sharing is not None and isinstance(key, SharedModel):
-            return self.sharing.fail(error)
-        failure = _failure(key.name, error)
-        self.counts[key.name]["load_failures"] += 1
-        logger.warning("%s", failure)
-        return failure if self.machine.entries[key].state == "opening" else None
+        """Wait until all local models have closed, and the shared one has no requests."""
+        self.keep_only((), Reason.LEAVING)
+        await self.until(lambda: not self.local_entries and not any(one.users for one in self.machine.entries.values()))
 
     # -- memory --------------------------------------------------------------------------------------------------------
 
-    async def ask(self, need: events.Needs | events.NeedsVram) -> int:
-        """Wait for the table's answer to an opening model's need. See `Reserve`."""
-        answer = _Answer()
-        self._answers[need.key] = answer
-        try:
-            self.feed(need)
-            await answer.arrived.wait()
-        finally:
-            del self._answers[need.key]
-        spare_bytes: int = answer.result()
-        return spare_bytes
+    def measure(self) -> Measured:
+        """Measure the free memory, and the accounts of the open models."""
+        runners = [runner for runner in self.runners.values() if runner.model is not None]
+        promised_bytes = Usage.sum_of(runner.account.usage() for runner in runners).promised_bytes
+        budgeted_bytes = self.local_usage.promised_bytes
+        return Measured(
+            free_bytes=_free_bytes() - budgeted_bytes,
+            promised_bytes=promised_bytes - budgeted_bytes,
+            models={runner.key: runner.memory() for runner in runners},
+            is_limited=is_memory_limited(),
+        )
 
     @property
     def local_usage(self) -> Usage:
         """The memory of the open models that are not shared."""
-        return Usage.sum_of(self.accounts[key].usage() for key in self.loaded)
+        return Usage.sum_of(self.runners[key].account.usage() for key in self.loaded)
 
     def reachable_bytes(self) -> int:
         """Return the RAM that a local model could get if all others that may give way did."""
@@ -355,98 +311,12 @@ class TableDriver:
         self.feed(measured)
         bookings = self.machine.bookings
         entries = [entry for entry in self.machine.entries.values() if entry.state != "opening"]
-        yielding = bookings.yielding(entries, may_sleep=self.machine.may_sleep)
-        return bookings.spare_bytes(entries, measured, None, 0) + sum(entry.memory_bytes for entry in yielding)
+        yielding_bytes = sum(entry.memory_bytes for entry in bookings.yielding(entries))
+        return bookings.spare_bytes(entries, measured, None, 0) + yielding_bytes
 
 
-class Reserve:
-    """Books the estimate that admits a model's load. Only one task may wait for it at a time."""
-
-    def __init__(self, table: TableDriver, key: ModelKey) -> None:
-        self._table = table
-        self._key = key
-        self.sizing = table.sizing
-        """See `TableDriver.sizing`."""
-        self.account = MemoryAccount(self._confirm)
-        """The model's leases, which replace the estimate once it is open."""
-
-    async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
-        """Set the model's booking of RAM. Other models are closed if necessary.
-
-        If ``total_bytes`` cannot be had, it gets what there is, provided that this is ``least_bytes`` or more.
-
-        Returns:
-            The bytes that remain spare, which is negative if it got less.
-
-        Raises:
-            CapacityError: It does not fit. The message says how many bytes are missing.
-        """
-        least_bytes = total_bytes if least_bytes is None else least_bytes
-        return await self._table.ask(events.Needs(self._key, total_bytes, least_bytes))
-
-    async def free_vram(self, is_short: Callable[[], bool]) -> None:
-        """Close idle models that are on the GPUs for as long as a function, which may block, returns True."""
-        while any(self._table.measure().vram_bytes.values()) and await trio.to_thread.run_sync(is_short):
-            if not await self._table.ask(events.NeedsVram(self._key)):
-                return
-
-    async def _confirm(self, total_bytes: int) -> None:
-        with trio.CancelScope(shield=True):  # The table would grant it all the same.
-            await self(total_bytes)
-
-    def spare_bytes(self, taken_bytes: int) -> int:
-        """Return the RAM that is spare now beyond the model's booking, of which it has taken so much."""
-        machine = self._table.machine
-        measured = self._table.measure()
-        measured = replace(measured, free_bytes=measured.free_bytes - self.booked_bytes + taken_bytes)
-        entry = machine.entries[self._key]
-        return max(0, machine.bookings.spare_bytes(machine.entries.values(), measured, entry, self.booked_bytes))
-
-    @property
-    def loading_bytes(self) -> int:
-        """The bookings of the other models that are loading, which the free memory may not show yet."""
-        others = (entry for entry in self._table.machine.entries.values() if entry.key != self._key)
-        return sum(entry.memory_bytes for entry in others if entry.state == "opening")
-
-    @property
-    def booked_bytes(self) -> int:
-        """The model's booking."""
-        return self._table.machine.entries[self._key].memory_bytes
-
-    def settle(self, total_bytes: int) -> None:
-        """Replace the estimate with a better one."""
-        self._table.feed(events.Booked(self._key, total_bytes))
-
-
-class _Cycle:
-    """An object that only the garbage collector can free, like the modules and the engine of a model."""
-
-    def __init__(self) -> None:
-        self._self = self
-
-
-def free_memory(leftover: Callable[[], object]) -> None:
-    """Return an unloaded model's memory to the system.
-
-    Args:
-        leftover: A weak reference to a `_Cycle` that is as old as the model. It survives a collection if the node has
-            meanwhile frozen all objects (`gc.freeze`), and then the model's have survived too.
-    """
-    gc.collect()
-    if leftover() is not None:
-        gc.unfreeze()
-        gc.collect()
-        gc.freeze()
-    system.release_free_memory()
-
-
-def _failure(name: str, error: BaseException) -> MeshmoeError:
-    """Return the error for a model's requests. The exception itself refers to the weights through its traceback."""
-    if isinstance(error, MemoryInUseError):
-        return MemoryInUseError(str(error))
-    if isinstance(error, CapacityError):
-        return CapacityError(str(error))
-    if isinstance(error, MemoryError):
-        return CapacityError(f"the machine ran out of memory while loading {name}: free some memory")
-    why = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
-    return CheckpointError(f"{name} cannot be served: {why}")
+def _free_bytes() -> int:
+    """Return the RAM that models may take. What they leave to the machine does not count towards ``--memory``."""
+    if is_memory_limited():
+        return min(memory().available_bytes, system.memory().available_bytes - FREE_BYTES_MIN)
+    return memory().available_bytes - FREE_BYTES_MIN

@@ -1,36 +1,32 @@
-"""Attaches the mesh to the shared models in a node's table: keeps the table informed, and has them take turns."""
+"""The mesh's side of a node's table: has the files of the shared model, and tells the table about every change."""
 
 from __future__ import annotations
 
 import math
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
 import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
-from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.roster import sleep_reports
+from meshmoe.mesh.gossip.roster import runner_reports
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.switching.sleep import SleepReport, SleepStage
 from meshmoe.mesh.table import events
-from meshmoe.mesh.table.events import MeshState, Request, SharedModel
-from meshmoe.mesh.table.machine import STOP_S, ModelTable
+from meshmoe.mesh.table.events import MeshState, ModelKey, Request, SharedModel
+from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.network.network import Network
-from meshmoe.node.served_model import PinnedModel
+from meshmoe.node.arrival import Arrival, LastRun
+from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
+from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
-from meshmoe.node.table.driver import Reserve, TableDriver
+from meshmoe.node.table.driver import TableDriver
+from meshmoe.node.table.runner import Sharing
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
-from meshmoe.transport.base import next_beat
-
-_UPDATE_S = 0.25
-_LOADING_UPDATE_S = 0.02
-"""The intervals at which the table learns of changes that gossip does not report: as a rule, and while it wakes."""
 
 _PEERS_LOAD_S_MAX = 120.0
 """How long a woken node waits for its peers to load their trunks, before it takes their experts for missing."""
@@ -44,32 +40,11 @@ _EXPIRY_STEP_S = 5
 _CLAIMS_STILL_S = 3.0
 """Custody has settled when no claim has changed for this long."""
 
-
-class _Node(Protocol):
-    """The part of `meshmoe.node.node.Node` that has the shared model."""
-
-    settings: NodeSettings
-    switcher: SwitchDriver
-    network: Network | None
-    model_source: ModelSource | None
-    worker: Worker | None
-
-    @property
-    def phase(self) -> str:
-        """What it is doing."""
-
-    @property
-    def waits_for_mesh(self) -> bool:
-        """Whether it has no files of the mesh's model, and no member has answered it."""
-
-    def own_problem(self) -> MeshmoeError | None:
-        """Return why the loaded model cannot serve now, or None if it can."""
-
-    def pinned(self) -> AbstractContextManager[PinnedModel]:
-        """Hold the mesh's current model for one request."""
+_STOP_S = 2.0
+"""How long ``meshmoe stop`` waits for the nodes to unload the model."""
 
 
-class Attached(Protocol):
+class Attached(Sharing, Protocol):
     """A shared model whose trunk is on this node's disk; see `meshmoe.node.attachment.Attachment`."""
 
     key: SharedModel
@@ -77,212 +52,282 @@ class Attached(Protocol):
     dormant: DormantModel | None
     lacks_files: bool
 
-    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
-        """See `meshmoe.node.table.driver.Sharing`."""
-
-    def fail(self, error: BaseException) -> MeshmoeError | None:
-        """See `meshmoe.node.table.driver.Sharing`."""
-
 
 class SharedDriver:
-    """Implements `meshmoe.node.table.driver.Sharing`.
+    """One node's part in its mesh's models. It implements `meshmoe.node.table.driver.Mesh`.
 
     Attributes:
         table: The node's models.
+        switcher: Takes part in switching the mesh's model.
+        arrival: Chooses the current model, and finds the mesh.
+        network: The node's connections; None until it listens.
+        source: The files of the mesh's model; None until the node has the trunk.
+        attached: That model, once the table may open it.
         shares: This node's part in each model that has closed, by digest.
+        meters: The statistics of the shared models' requests, which outlast a sleep or a turn.
+        ready: Set once the engine runs or there is nothing to load, and replaced at each switch. Experts may still be
+            missing: `require_ready` says whether the model would serve a request.
+        changes: How often the node has given up its shared model for another, or for none.
+        is_leaving: Whether the node has begun to hand its experts over.
     """
 
-    def __init__(self, node: _Node, table: TableDriver) -> None:
-        self.table = table
+    def __init__(self, settings: NodeSettings, last_run: LastRun) -> None:
+        self._settings = settings
+        self.table = TableDriver.of(settings)
+        self.table.mesh = self
+        self.switcher = SwitchDriver(settings, self)
+        self.arrival = Arrival(settings, self.switcher, last_run)
+        self.network: Network | None = None
+        self.source: ModelSource | None = None
+        self.attached: Attached | None = None
         self.shares: dict[str, Share] = {}
-        self._node = node
-        self._attached: Attached | None = None
+        self.meters = Meters()
+        self.ready = trio.Event()
+        self.changes = 0
+        self.is_leaving = False
         self._is_detaching = False
         self._peers_loaded_s = -math.inf
         self._turns_in, self._turns = trio.open_memory_channel[SharedModel](1)
-        table.sharing = self
-        node.switcher.can_end_turn = lambda: table.machine.can_end_turn
+
+    # -- what follows from the state -----------------------------------------------------------------------------------
 
     @property
-    def _machine(self) -> ModelTable:
+    def machine(self) -> ModelTable:
+        """The table's state machine."""
         return self.table.machine
 
     @property
-    def is_asleep(self) -> bool:
-        """Whether the model sleeps, or is closing so that it can."""
-        return self._machine.sleep.stage == "asleep"
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the model sleeps, and its memory is free."""
-        return self.is_asleep and not self._machine.has_shared_memory
-
-    @property
-    def is_dormant(self) -> bool:
-        """Whether the model sleeps, or is waking or taking its turn."""
-        return self._machine.is_dormant
+    def worker(self) -> Worker | None:
+        """The components of the shared model; None unless it is open on all nodes."""
+        return None if self.attached is None else self.attached.worker
 
     @property
     def dormant(self) -> DormantModel | None:
         """What this node has of the model, if that has slept."""
-        return None if self._attached is None else self._attached.dormant
+        return None if self.attached is None else self.attached.dormant
+
+    @property
+    def phase(self) -> Phase:
+        """What the node is doing."""
+        arrival = self.arrival
+        if self.is_leaving:
+            return Phase.LEAVING
+        if self.worker is not None:
+            return Phase.SERVING
+        if self.attached is not None and not self._is_detaching:
+            return Phase.ASLEEP if self.is_closed else Phase.LOADING
+        if self.network is None or self._is_detaching or not arrival.has_opened:
+            return Phase.STARTING
+        if arrival.has_greeted and arrival.has_model:
+            return Phase.FETCHING
+        return Phase.IDLE if arrival.has_greeted and self.ready.is_set() else Phase.JOINING
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the model sleeps or cannot wake here, or is closing for one of these reasons."""
+        slot = self.machine.shared
+        entry = self.machine.occupant(slot)
+        is_unwanted = slot.target.unloading is not None or slot.problem is not None
+        return is_unwanted and not slot.mesh.shares_none and (entry is None or entry.state == "closing")
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the model `is_asleep`, and its memory is free."""
+        return self.is_asleep and self.machine.occupant(self.machine.shared) is None
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the node takes requests although no shared model is loaded, because there is none or it sleeps."""
+        return self.phase == Phase.IDLE or (self.is_asleep and self.source is not None and not self.is_leaving)
+
+    @property
+    def waits_for_mesh(self) -> bool:
+        """Whether the node has no files of the mesh's model, and no member has answered it."""
+        return bool(self.arrival.waits_for) and self.phase == Phase.JOINING
 
     def models(self) -> tuple[SharedModel, ...]:
         """Return the models that the mesh shares, the default one first. Empty while they are not known."""
-        ledger = self._node.switcher.ledger
-        if self._node.waits_for_mesh:
+        ledger = self.switcher.ledger
+        if self.waits_for_mesh:
             return ()
         if ledger.decided is not None:
             return tuple(SharedModel(one.ref.digest, one.ref.name) for one in ledger.shared_models)
-        source = self._node.model_source
-        return () if source is None else (key_of(source),)
+        return () if self.source is None else (key_of(self.source),)
 
     def current(self) -> SharedModel | None:
         """Return the one whose turn it is."""
-        digest = self._node.switcher.ledger.model_digest
-        return next((model for model in self.models() if digest in (None, model.digest)), None)
+        return self._current_of(self.models())
+
+    def _current_of(self, models: Sequence[SharedModel]) -> SharedModel | None:
+        digest = self.switcher.ledger.model_digest
+        return next((model for model in models if digest in (None, model.digest)), None)
+
+    # -- the current model, for the API --------------------------------------------------------------------------------
+
+    @property
+    def model_name(self) -> str:
+        """The name under which it is listed; empty until the node has its files."""
+        return "" if self.source is None else self.source.name
+
+    @property
+    def model_aliases(self) -> Sequence[str]:
+        """The values of ``--served-model-name``."""
+        return self._settings.served_model_names
+
+    def loaded(self) -> ServedModel:
+        """Return it without holding it for a request. Raises what `require_ready` does if it is not open."""
+        runner = None if self.attached is None else self.table.runners.get(self.attached.key)
+        if runner is None or runner.model is None or self.worker is None:
+            raise self.problem() or switching_error()
+        model: ServedModel = runner.model
+        return model
+
+    def require_ready(self) -> None:
+        """Return if it would serve a new request without any wait. Raises as `ServedModel.require_ready`."""
+        if (problem := self.problem()) is not None:
+            raise problem
+
+    def problem(self) -> MeshmoeError | None:
+        """Return what `require_ready` raises, or None."""
+        if self.is_leaving:
+            return leaving_error(self._settings.node)
+        if (worker := self.worker) is not None:
+            return worker.request_problem() or (switching_error() if self.switcher.machine.is_outdated else None)
+        if self.phase == Phase.IDLE:
+            return NotReadyError("this mesh shares no model: name one, or share one with `meshmoe model use NAME`")
+        waits = f", and waits for {self.arrival.waits_for}" if self.waits_for_mesh else ""
+        return NotReadyError(f"node {self._settings.node} is {self.phase}{waits}: try again in a moment")
+
+    def refusal(self) -> MeshmoeError | None:
+        """Return why it would not serve a request, or None if it would. Waking and taking turns are no reason."""
+        self.update()
+        return self.machine.refusal(lambda: None if self.dormant is None else self.dormant.problem(), self.problem)
+
+    def context_tokens(self) -> int:
+        """Return the context that it would have after waking; 0 if that is not known."""
+        share = None if self.source is None else self.shares.get(self.source.manifest.model_digest)
+        if share is None or share.context is None or self.network is None:
+            return 0
+        return share.context.expected_tokens(self.network.gossip.view.nodes)
+
+    def expires_s(self, key: SharedModel) -> int | None:
+        """Return the Unix time at which an idle model sleeps, which is the latest of all nodes; None for never."""
+        times = [self.table.expires_s(key), *(peer.expires_s for peer in self.machine.shared.mesh.peers.values())]
+        return None if None in times else max(time_s or 0 for time_s in times)
 
     # -- the table -----------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Keep the table current, and have the shared models take turns, until cancelled."""
+        """Take part in switches, and have the shared models take turns, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._take_turns)
-            while True:
-                self.update()
-                is_hurried = self._machine.waiting_count and self._machine.mesh.is_loading and not self.is_asleep
-                interval_s = _LOADING_UPDATE_S if is_hurried else _UPDATE_S
-                network = self._node.network
-                await (next_beat(interval_s) if network is None else network.activity.next_beat(interval_s))
+            nursery.start_soon(self.switcher.run)
+            async for model in self._turns:
+                failure = None
+                try:
+                    await self.switcher.take_turn(model.digest)
+                except MeshmoeError as error:
+                    failure = error.with_traceback(None)
+                self.table.feed(events.TurnEnded(model, failure))
 
     async def follow(self, network: Network) -> None:
         """Pass on the changes in gossip, until cancelled."""
+        self.switcher.publish()
         while True:
-            await network.gossip.changes.wait()
+            version = network.gossip.view.version
+            self.switcher.follow(network)
             self.update()
+            if version == network.gossip.view.version:
+                await network.gossip.changes.wait()
+            else:
+                await trio.lowlevel.checkpoint()
 
-    async def _take_turns(self) -> None:
-        async for model in self._turns:
-            failure = None
-            try:
-                await self._node.switcher.take_turn(model.digest)
-            except MeshmoeError as error:
-                failure = error.with_traceback(None)
-            self.update()
-            self.table.feed(events.TurnEnded(model, failure))
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait until a condition on the table, the switch or the mesh's gossip holds."""
+        await self.table.until(condition)
 
     def update(self) -> None:
-        """See `Sharing`."""
-        node = self._node
-        switcher = node.switcher
-        ledger = switcher.ledger
-        worker = node.worker
+        """See `Mesh`."""
+        ledger = self.switcher.ledger
+        attached = self.attached
+        worker = self.worker
+        phase = self.phase
         models = self.models()
-        is_starting = not models and node.phase in (Phase.STARTING, Phase.JOINING, Phase.FETCHING)
-        is_moving = worker is not None and (worker.placement.is_moving or worker.custody.intake.is_busy)
+        current = self._current_of(models)
+        views = {} if self.network is None else self.network.gossip.view.nodes
+        is_arriving = phase in (Phase.STARTING, Phase.JOINING, Phase.FETCHING)
         mesh = MeshState(
             models=models,
-            current=self.current(),
-            attached=None if self._attached is None or self._is_detaching else self._attached.key,
-            peers=self._reports(),
+            current=current,
+            attached=None if attached is None or self._is_detaching else attached.key,
+            switch=None if ledger.decided is None else ledger.decided.id,
+            peers=runner_reports(views, self._settings.node, None if current is None else current.digest),
+            seeks_model=is_arriving and not models and not self.waits_for_mesh,
+            shares_none=phase == Phase.IDLE,
+            lacks_trunk=self.source is None and self.arrival.has_opened and self.arrival.own is None,
+            lacks_files=attached is not None and attached.lacks_files,
             is_loading=self._is_loading(),
-            is_unsettled=switcher.is_switching or (is_starting and not node.waits_for_mesh),
-            is_switching=bool(ledger.preparing or ledger.loading) or switcher.is_switching,
-            is_turn_due=not switcher.gate.accepting and ledger.decided is not None and ledger.decided.is_turn,
-            is_leaving=node.phase == Phase.LEAVING,
-            is_running=worker is None or not switcher.gate.is_idle,
-            is_settling=is_moving,
+            is_settling=worker is not None and (worker.placement.is_moving or worker.custody.intake.is_busy),
+            is_switching=bool(ledger.preparing or ledger.loading),
+            is_turn=ledger.decided is not None and ledger.decided.is_turn,
+            is_outdated=self.switcher.machine.is_outdated,
+            must_load=ledger.loading is not None,
+            is_leaving=self.is_leaving,
             may_sleep=ledger.may_sleep,
-            lacks_files=self._attached is not None and self._attached.lacks_files,
         )
         self.table.feed(mesh)
 
     def _is_loading(self) -> bool:
         """Return whether the reason for which a request would be refused now passes by itself."""
-        worker = self._node.worker
-        network = self._node.network
+        worker = self.worker
         now_s = trio.current_time()
-        if worker is None or any(view.info and view.info.state == "starting" for view in self._peers()):
-            self._peers_loaded_s = now_s
-        if worker is None or network is None or not self._node.switcher.gate.accepting:
+        are_starting = any(view.info and view.info.state == "starting" for view in self._peers())
+        if worker is None or are_starting or self._peers_loaded_s == math.inf:
+            self._peers_loaded_s = math.inf if worker is None or are_starting else now_s
+        if worker is None or self.network is None:
             return True
-        problem = worker.problem() if worker.warm else self._node.own_problem()  # That also sizes the context.
+        problem = worker.problem() if worker.warm else worker.request_problem()  # That also sizes the context.
         if isinstance(problem, NotReadyError):
             return not worker.custody.intake.problem
         if isinstance(problem, CapacityError) and worker.coverage.lacking():
-            is_enough = not worker.custody.availability.missing_bytes(network.gossip.view.nodes)
+            is_enough = not worker.custody.availability.missing_bytes(self.network.gossip.view.nodes)
             return is_enough and now_s < self._peers_loaded_s + _PLAN_S_MAX
         return False
 
     def _peers(self) -> list[NodeView]:
         """Return the peers that have introduced themselves."""
-        network = self._node.network
-        views = {} if network is None else network.gossip.view.nodes
-        return [view for node, view in views.items() if node != self._node.settings.node and view.info]
+        views = {} if self.network is None else self.network.gossip.view.nodes
+        return [view for node, view in views.items() if node != self._settings.node and view.info]
 
-    def _reports(self) -> dict[NodeId, SleepReport]:
-        node = self._node
-        if node.network is None:
-            return {}
-        source = node.model_source
-        digest = node.switcher.ledger.model_digest if source is None else source.manifest.model_digest
-        return sleep_reports(node.network.gossip.view.nodes, node.settings.node, digest)
-
-    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
-        """See `Sharing`."""
-        assert self._attached is not None
-        return self._attached.open(reserve)
-
-    def fail(self, error: BaseException) -> MeshmoeError | None:
-        """See `Sharing`."""
-        assert self._attached is not None
-        failure = self._attached.fail(error)
-        self.update()
-        return failure
+    def sharing_of(self, key: ModelKey) -> Sharing | None:
+        """See `Mesh`."""
+        return self.attached if self.attached is not None and self.attached.key == key else None
 
     def take_turn(self, key: SharedModel) -> None:
-        """See `Sharing`."""
+        """See `Mesh`."""
         self._turns_in.send_nowait(key)
 
     def publish(self) -> None:
-        """See `Sharing`."""
-        network = self._node.network
-        if network is not None and any(entry.requests for entry in self._machine.entries.values()):
+        """See `Mesh`."""
+        if (network := self.network) is None:
+            return
+        if any(entry.requests for entry in self.machine.entries.values()):
             network.activity.note()
-        report = msgspec.structs.replace(self._machine.report, expires_s=self._published_expiry_s())
-        if network is not None and network.gossip.view.nodes[self._node.settings.node].sleep != report:
+        report = msgspec.structs.replace(self.machine.report, expires_s=self._published_expiry_s())
+        if network.gossip.view.nodes[self._settings.node].runner != report:
             network.gossip.publish(report)
 
     def _published_expiry_s(self) -> int | None:
-        key = self._machine.mesh.current
-        entry = None if key is None else self._machine.entries.get(key)
-        if entry is None or entry.state != "open":
-            return 0
-        if not entry.requests and self._machine.expires_s(entry) <= trio.current_time():
+        entry = self.machine.occupant(self.machine.shared)
+        if entry is None or entry.state != "open" or (not entry.requests and entry.expires_s <= trio.current_time()):
             return 0
         expires_s = self.table.expires_s(entry.key)
         return None if expires_s is None else math.ceil(expires_s / _EXPIRY_STEP_S) * _EXPIRY_STEP_S
 
-    def expires_s(self, key: SharedModel) -> int | None:
-        """Return the Unix time at which an idle model sleeps, which is the latest of all nodes; None for never."""
-        times = [self.table.expires_s(key), *(peer.expires_s for peer in self._reports().values())]
-        return None if None in times else max(time_s or 0 for time_s in times)
-
-    def pin(self, stack: ExitStack) -> PinnedModel:
-        """See `Sharing`."""
-        pinned = stack.enter_context(self._node.pinned())
-        pinned.admit()
-        return pinned
-
     # -- the model whose turn it is ------------------------------------------------------------------------------------
 
-    def enter(self, stage: SleepStage) -> None:
-        """Report the stage in which the node begins with a model, or that it has none."""
-        self.table.feed(events.Entered(stage))
-
     def attach(self, model: Attached) -> None:
-        """Have the table open a model whenever the mesh is awake, until `detach`."""
-        self._attached = model
+        """Have the table open a model whenever the mesh's record asks for it, until `detach`."""
+        self.attached = model
         self.update()
 
     async def detach(self) -> None:
@@ -290,26 +335,31 @@ class SharedDriver:
         self._is_detaching = True
         self.update()
         await self.until_closed()
-        self._attached = None
-        self._is_detaching = False
+        if not self.table.is_ending:  # A node that stops keeps its last status.
+            self.attached = None
+            self._is_detaching = False
 
     async def until_closed(self) -> None:
         """Wait until no shared model takes memory."""
-        await self.table.until(lambda: not self._machine.has_shared_memory)
+        await self.until(lambda: self.machine.occupant(self.machine.shared) is None)
+
+    async def until_unused(self) -> None:
+        """Wait until no request uses a shared model."""
+        await self.until(lambda: (entry := self.machine.occupant(self.machine.shared)) is None or not entry.users)
 
     async def until_peers_are_awake(self) -> None:
         """After a sleep or a turn, wait until the peers have loaded their trunks too."""
         with trio.move_on_after(_PEERS_LOAD_S_MAX):
-            await self.table.until(lambda: not self.is_dormant or self._machine.are_peers_awake)
+            await self.until(lambda: self.machine.may_run_custody)
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
     async def unload(self, model: SharedModel) -> None:
         """Let a model sleep now. Returns when it does, or after a moment if it is in use or may not sleep."""
         self.update()
-        if model == self.current() and self._node.worker is not None and self._machine.may_sleep:
+        if model == self.current() and self.worker is not None and self.machine.shared.may_sleep:
             self.table.feed(events.Stopped(model))
-            with trio.move_on_after(STOP_S):
+            with trio.move_on_after(_STOP_S):
                 await self.until_closed()
 
     async def wake_all(self) -> None:

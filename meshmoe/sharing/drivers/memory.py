@@ -37,6 +37,10 @@ _INTERVAL_S = 0.5
 _RETRY_S = 60.0
 """How often a GPU's KV cache tries to grow to its part, which another program may have occupied."""
 
+_KEPT_SHARE = 0.25
+_KEPT_TOKENS = 4096
+"""A KV cache that gives way to small models keeps this share of its size, and this context or ``--context``."""
+
 _SETTLED_S = 2.0
 """Weights have stopped moving when no node's experts have changed for this long."""
 
@@ -111,6 +115,7 @@ class MemoryDriver:
 
     Attributes:
         offer: The memory that this node had for the model at its start.
+        lent_bytes: What the KV cache has given up for other models.
     """
 
     def __init__(
@@ -128,6 +133,7 @@ class MemoryDriver:
         A model that is not shared has no ``peers``, and needs only one `update`.
         """
         self.offer = offer
+        self.lent_bytes = 0
         self._needs = needs
         self._engine = engine
         self._peers = peers
@@ -148,6 +154,34 @@ class MemoryDriver:
     def expert_ram_bytes(self) -> int:
         """The part of `expert_bytes` that is not on GPUs."""
         return max(0, self.expert_bytes - (self._applied or self._own_part()).gpu_expert_bytes)
+
+    @property
+    def lendable_bytes(self) -> int:
+        """What an automatic KV cache in RAM can still give up. Running requests keep room to double."""
+        backend = self._engine.backend
+        if self._applied is None or backend.gpu is not None:
+            return 0
+        kept_bytes = max(self._kept_bytes(self._applied), 2 * backend.blocks.used_bytes)
+        return max(0, self._applied.kv_bytes - self.lent_bytes - kept_bytes)
+
+    async def lend(self, size_bytes: int) -> None:
+        """Shrink the KV cache for other models, or with a negative size let it grow again. Raises as `update`."""
+        if size_bytes and self._applied is not None:
+            lent_bytes = max(0, self.lent_bytes + size_bytes)
+            await self._resize(self._applied, lent_bytes)
+            self.lent_bytes = lent_bytes
+
+    def _kept_bytes(self, part: NodeMemory) -> int:
+        context = self._needs.context
+        least_bytes = context.size_bytes(self.offer.context_tokens or _KEPT_TOKENS) * context.share_of(
+            part.layers_share
+        )
+        return min(part.kv_bytes, int(max(_KEPT_SHARE * part.kv_bytes, least_bytes)))
+
+    async def _resize(self, part: NodeMemory, lent_bytes: int) -> None:
+        kv_bytes = max(part.kv_bytes - lent_bytes, self._kept_bytes(part))
+        blocks_bytes = part.blocks_bytes * kv_bytes // part.kv_bytes if lent_bytes else part.blocks_bytes
+        await self._engine.resize_kv_cache(kv_bytes, blocks_bytes)
 
     def context_problem(self) -> CapacityError | None:
         """Return the refusal for a model that cannot have its ``--context``.
@@ -182,7 +216,7 @@ class MemoryDriver:
         applied = self._applied
         stays = applied is not None and own.kv_bytes < applied.kv_bytes and not self._is_needed(own, applied)
         if (own != applied and not stays) or self._should_retry(own):
-            await self._engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
+            await self._resize(own, self.lent_bytes)
             # Running requests keep their blocks, and the cache then shrinks further at a later change.
             self._applied = own if self._engine.backend.blocks.budget_bytes <= own.kv_bytes else applied
             self._applied_s = trio.current_time()
@@ -252,8 +286,8 @@ class MemoryDriver:
         limits = memory_limits(self._needs, *mesh)._asdict()
         present_tokens = min(self._engine.backend.tokens_max, self._needs.context.tokens_max)
         return MemoryStatus(
-            context_tokens=max(division.context_tokens, present_tokens),
-            kv_cache_bytes=(self._applied or own).kv_bytes,
+            context_tokens=present_tokens if self.lent_bytes else max(division.context_tokens, present_tokens),
+            kv_cache_bytes=max(0, (self._applied or own).kv_bytes - self.lent_bytes),
             expert_bytes=min(own.expert_bytes, self._needs.expert_bytes),
             layers_share=own.layers_share,
             gpu_expert_bytes=min(own.gpu_expert_bytes, self._needs.expert_bytes),

@@ -55,6 +55,10 @@ _TRUNK = UnitName("trunk")
 _STEP_BYTES = 4 << 20
 
 
+class DamagedTrunkError(CheckpointError):
+    """The trunk that a node computes with is damaged. Only a start of the node checks and replaces it."""
+
+
 class FileChecks:
     """Watches the files of one model on one node."""
 
@@ -215,7 +219,7 @@ class FileChecks:
     async def _check_mapped_trunk(self, file: MappedFile) -> None:
         if not await trio.to_thread.run_sync(file.is_intact):
             await self._guard.give_up()
-            raise CheckpointError(
+            raise DamagedTrunkError(
                 f"{file.path} was damaged while in use, so recent responses may be wrong: start this node again"
             )
 
@@ -228,7 +232,7 @@ class FileChecks:
         except CheckpointError as error:
             if source.table_bytes:
                 await self._guard.give_up()
-                raise CheckpointError(f"{error}; this node computes with that file, so start it again") from error
+                raise DamagedTrunkError(f"{error}; this node computes with that file, so start it again") from error
             logger.warning("%s", error)
 
     async def _recover(self, store: PartialStore) -> None:

@@ -68,7 +68,7 @@ async def test_a_model_that_fits_only_the_mesh_is_shared_by_run_but_not_by_a_req
         (question,) = questions
         assert "of memory on this machine; shared, it fits" in question
         assert tokens_of(await complete(client, name)) == tokens_of(await complete(client, "big"))
-        await until(lambda: b.model_name == name)
+        await until(lambda: b.shared.model_name == name)
         assert (await client.post("/mesh/place", json={"model": "big"})).json()["place"] == "shared"
         await until(lambda: a.models.shared_expires_s is not None)  # It may sleep.
 

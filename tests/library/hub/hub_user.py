@@ -242,7 +242,7 @@ class User:
     def _open(self, name: str, model: Path | None, last: str | None, *, has_company: bool) -> ModelSource:
         async def start() -> ModelSource:
             node = settings(self.root, name, model, 1.0, state_dir=state_dir(name), cache_dir=cache_dir())
-            switcher = SwitchDriver(node, lambda: None)
+            switcher = SwitchDriver(node)
             arrival = Arrival(node, switcher)
             await arrival.open_first_model(last, lambda *_: None, is_member=True, has_company=has_company)
             await switcher.remember(arrival.own)

@@ -8,15 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
+from meshmoe.library.history import HISTORY_FILE, read_history
 from meshmoe.mesh.gossip.messages import pack, unpack
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
-    Admit,
-    ChangeModel,
     Coverage,
-    Drained,
+    Failed,
     Fetch,
-    LedgerReceived,
     ModelChosen,
     PeersChanged,
     Prepared,
@@ -30,6 +28,7 @@ from meshmoe.mesh.switching.records import (
     TEXT_CHARS_MAX,
     Ledger,
     ModelRef,
+    Outcome,
     Preparation,
     Switch,
     SwitchReport,
@@ -40,16 +39,14 @@ A, B = NodeId("a"), NodeId("b")
 OLD, NEW = (ModelRef(digit * 40, name, "", 1, None, 1, 8, 80, 10) for digit, name in (("0", "old"), ("1", "new")))
 
 
-def switches(*stages: str):
+def switches(*outcomes: Outcome | None):
     models = st.sampled_from([OLD, NEW])
     return st.none() | st.builds(
-        Switch, st.integers(1, 3), st.sampled_from("ab"), models, models, stage=st.sampled_from(stages)
+        Switch, st.integers(1, 3), st.sampled_from("ab"), models, models, outcome=st.sampled_from(outcomes)
     )
 
 
-LEDGERS = st.builds(Ledger, switches("loading", "reverted", "held"), switches("preparing", "refused")).map(
-    Ledger().merged
-)
+LEDGERS = st.builds(Ledger, switches(None, *Outcome), switches(None, Outcome.FAILED)).map(Ledger().merged)
 
 
 @given(LEDGERS, LEDGERS, LEDGERS)
@@ -59,18 +56,20 @@ def test_ledgers_merge_in_any_order(one: Ledger, other: Ledger, third: Ledger) -
 
 
 def test_a_refused_proposal_does_not_undo_a_switch_made_elsewhere() -> None:
-    done = Ledger(Switch(1, A, NEW, OLD, stage="held"))
-    assert done.merged(Ledger(proposed=Switch(2, B, OLD, OLD, stage="refused"))).model == NEW
-    assert done.merged(Ledger(Switch(1, A, NEW, OLD, stage="reverted"))).model == NEW
+    done = Ledger(Switch(1, A, NEW, OLD, outcome=Outcome.HELD))
+    assert done.merged(Ledger(proposed=Switch(2, B, OLD, OLD, outcome=Outcome.FAILED))).model == NEW
+    assert done.merged(Ledger(Switch(1, A, NEW, OLD, outcome=Outcome.FAILED))).model == NEW
 
 
 def test_the_largest_records_fit_gossip_and_invalid_ones_are_ignored() -> None:
     name, text, size = "\U0001f600" * NAME_CHARS_MAX, "\U0001f600" * TEXT_CHARS_MAX, (1 << 50) - 1
     model = ModelRef("f" * 40, name, name, size, "f" * 40, size, EXPERTS_MAX, size, size)
     model = msgspec.structs.replace(model, revision="f" * 64, expert_file_bytes=size, other_file_bytes=size)
-    decided, proposed = (Switch(1 << 61, "n" * 63, model, model, True, stage, text) for stage in ("held", "refused"))
+    decided, proposed = (
+        Switch(1 << 61, "n" * 63, model, model, True, one, text) for one in (Outcome.HELD, Outcome.FAILED)
+    )
     preparation = Preparation(decided.id, size, True, b"\xff" * (EXPERTS_MAX // 8), size, size, True, text)
-    for key, value in (("ledger", Ledger(decided, proposed)), ("switch", SwitchReport("f" * 40, True, preparation))):
+    for key, value in (("ledger", Ledger(decided, proposed)), ("switch", SwitchReport("f" * 40, preparation))):
         assert unpack(key, pack(value)) == value
     assert unpack("ledger", msgspec.msgpack.encode([proposed, decided])) is None
 
@@ -78,7 +77,7 @@ def test_the_largest_records_fit_gossip_and_invalid_ones_are_ignored() -> None:
 def proposing(own: Preparation, peer: Preparation | None) -> tuple[SwitchMachine, list]:
     machine = SwitchMachine(DEFAULT, A, Ledger())
     machine.handle(ModelChosen(OLD.digest), 0.0)
-    machine.handle(PeersChanged({B: SwitchReport(OLD.digest, False, peer)}), 0.0)
+    machine.handle(PeersChanged({B: SwitchReport(OLD.digest, peer)}), 0.0)
     machine.handle(Propose(NEW, OLD, 7), 0.0)
     return machine, machine.handle(Prepared(own), 0.0)
 
@@ -99,25 +98,31 @@ def ready(capacity_bytes: int = 40, stored: bytes = b"\xff", **changes) -> Prepa
 )
 def test_reasons_to_refuse(own: Preparation, peer: Preparation | None, reason: str) -> None:
     machine, effects = proposing(own, peer)
-    assert not any(isinstance(effect, Fetch | Admit) for effect in effects)
+    assert not any(isinstance(effect, Fetch) for effect in effects)
     machine.handle(Wake(), machine.next_deadline())
     assert machine.ledger.model is None
     assert machine.ledger.proposed.failure.startswith(reason)
+    kind = "capacity" if reason.startswith("it needs") else "files" if reason.startswith("no running") else "failed"
+    assert machine.ledger.proposed.outcome == kind
 
 
-def test_a_node_computes_for_its_peers_until_they_have_drained() -> None:
-    machine, effects = proposing(ready(stored=b"\x0f"), ready(stored=b"\xf0"))
-    assert (machine.ledger.model, effects[-1]) == (NEW, Admit(requests=False))
-    assert ChangeModel() not in machine.handle(Drained(), 1.0)
-    assert machine.busy_nodes() == [B]
-    assert ChangeModel() in machine.handle(PeersChanged({B: SwitchReport(OLD.digest, drained=True)}), 2.0)
-
-
-def test_a_revert_during_the_drain_keeps_the_run() -> None:
-    machine, _ = proposing(ready(), ready())
-    reverted = Ledger(msgspec.structs.replace(machine.ledger.decided, stage="reverted"))
-    assert machine.handle(LedgerReceived(reverted), 1.0)[1:] == [Admit(requests=True)]
+def test_a_decision_outdates_the_nodes_model_until_it_is_reverted() -> None:
+    machine, _ = proposing(ready(stored=b"\x0f"), ready(stored=b"\xf0"))
+    assert (machine.ledger.model, machine.is_outdated) == (NEW, True)
+    machine.handle(Failed(machine.ledger.decided.id, "it does not load"), 1.0)
+    assert (machine.ledger.stage_of(machine.ledger.decided), machine.is_outdated) == ("reverted", False)
     assert machine.next_deadline() == float("inf")
+
+
+@pytest.mark.parametrize("stage", ["preparing", "refused", "loading", "reverted", "held"])
+def test_a_stored_stage_of_an_earlier_release_is_read(tmp_path, stage: str) -> None:
+    switch = [7, A, NEW, OLD, False, stage, "why" if stage in ("refused", "reverted") else ""]
+    stored = [None, switch] if stage in ("preparing", "refused") else [switch, None]
+    content = {"ledger": stored, "choice": {"model": OLD, "ledger": stored}}
+    (tmp_path / HISTORY_FILE).write_bytes(msgspec.msgpack.encode(content))
+    history = read_history(tmp_path)
+    for ledger in (history.ledger, history.choice.ledger):
+        assert ledger.stage_of(ledger.latest) == stage
 
 
 def test_coverage_of_the_old_model_does_not_count_as_held() -> None:
@@ -133,7 +138,7 @@ def test_a_proposer_that_restarts_withdraws_its_proposal() -> None:
 
 
 def test_a_slow_clock_still_proposes_a_later_switch() -> None:
-    machine = SwitchMachine(DEFAULT, A, Ledger(Switch(1000, B, OLD, NEW, stage="held")))
+    machine = SwitchMachine(DEFAULT, A, Ledger(Switch(1000, B, OLD, NEW, outcome=Outcome.HELD)))
     machine.handle(Propose(NEW, OLD, wall_ms=5), 0.0)
     assert machine.ledger.preparing.number == 1001
 

@@ -1,35 +1,55 @@
-"""The table of models: single rules."""
+"""The table of models and its one drain: single rules. The simulator runs them all together."""
 
 import math
 from dataclasses import replace
 
+import msgspec
+import pytest
+
+from meshmoe.core.errors import NotReadyError
+from meshmoe.mesh.switching.target import Reason, RunnerReport, Target, Unloading, Use
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import MeshState, Request, SharedModel
-from meshmoe.mesh.table.machine import ModelTable
+from meshmoe.mesh.table.machine import RETRY_S, ModelTable
 
 DAY = SharedModel("a" * 40, "day")
 NIGHT = SharedModel("b" * 40, "night")
+ALONE = MeshState((DAY,), DAY, DAY)
+IDLE = Unloading(Reason.IDLE, "a")
 
 
 def serve(table, model, now, keep_alive_s=None):
     """Open a shared model, and answer one request with it."""
     request = Request(model)
-    table.handle(events.Entered("starting"), now)
     assert table.handle(MeshState((model,), model, model), now) == [events.Open(model)]
     table.handle(events.Opened(model), now)
     assert table.handle(events.Asked(request, keep_alive_s), now) == [events.Admit(request)]
     table.handle(events.Ended(request), now)
 
 
+def with_peer(target, state="open", **more):
+    return replace(ALONE, peers={"b": RunnerReport(target, DAY.digest, state, **more)})
+
+
+def drained():
+    """Return a table that has found the model idle on both nodes, and whose peer has not seen that yet."""
+    table = ModelTable(300.0, None, 3.0, "a")
+    serve(table, DAY, 0.0)
+    assert table.handle(with_peer(table.shared.target), 5.0) == []
+    assert (table.report.state, table.report.target.unloading) == ("drained", IDLE)
+    return table
+
+
 def test_a_keep_alive_time_ends_with_its_model():
-    table = ModelTable(300.0, None, 3.0)
+    table = ModelTable(300.0, None, 3.0, "a")
     serve(table, DAY, 0.0, math.inf)
-    assert table.handle(events.Tick(), 100.0) == []
-    assert table.handle(MeshState((NIGHT,), NIGHT), 100.0) == [events.Close(DAY)]
+    assert table.next_deadline() == math.inf
+    switched = Unloading(Reason.SWITCH, other="night")
+    assert table.handle(MeshState((NIGHT,), NIGHT), 100.0) == [events.Close(DAY, switched)]
     table.handle(events.Closed(DAY), 100.0)
     serve(table, NIGHT, 100.0)
-    assert table.handle(events.Tick(), 102.0) == []
-    assert table.handle(events.Tick(), 103.0) == [events.Close(NIGHT)]
+    assert table.next_deadline() == 103.0
+    assert table.handle(events.Tick(), 103.0) == [events.Close(NIGHT, IDLE)]
 
 
 def test_a_request_waits_while_the_mesh_loads_and_asks_for_its_models_turn():
@@ -42,3 +62,65 @@ def test_a_request_waits_while_the_mesh_loads_and_asks_for_its_models_turn():
     assert table.handle(replace(mesh, is_loading=False), 2.0) == [events.Admit(first)]
     assert table.handle(events.Asked(Request(NIGHT)), 3.0) == [events.TakeTurn(NIGHT)]
     assert table.handle(events.Asked(Request(NIGHT)), 3.0) == []
+
+
+def test_the_longest_setting_of_any_node_counts_and_without_one_a_named_model_stays():
+    table = ModelTable(300.0, None)
+    serve(table, DAY, 0.0)
+    assert table.next_deadline() == math.inf
+    table.handle(with_peer(table.shared.target, keep_alive_s=60.0), 1.0)
+    assert table.next_deadline() == 60.0
+
+
+def test_a_node_closes_only_when_its_peers_have_drained_under_the_same_record():
+    table = drained()
+    earlier = msgspec.structs.replace(table.shared.target, changes=0)
+    assert table.handle(with_peer(earlier, "drained"), 6.0) == []
+    assert table.handle(with_peer(table.shared.target, "drained"), 7.0) == [events.Close(DAY, IDLE)]
+
+
+@pytest.mark.parametrize("state", ["open", "closed"])
+def test_a_drained_node_admits_a_request_only_if_no_peer_has_closed(state):
+    table = drained()
+    request = Request(DAY)
+    assert table.handle(events.Asked(request), 6.0) == []
+    expected = events.Admit(request) if state == "open" else events.Close(DAY, IDLE)
+    assert table.handle(with_peer(table.shared.target, state), 7.0) == [expected]
+
+
+@pytest.mark.parametrize(("reason", "stays"), [(Reason.IDLE, True), (Reason.STOPPED, True), (Reason.MEMORY, False)])
+def test_a_running_request_overrules_all_but_the_need_for_memory(reason, stays):
+    table = ModelTable(300.0, None, 3.0, "a")
+    serve(table, DAY, 0.0)
+    table.handle(events.Asked(Request(DAY)), 1.0)
+    assert table.handle(with_peer(table.shared.target.changed(Unloading(reason, "b")), "drained"), 2.0) == []
+    assert table.delays(DAY) != stays
+    assert table.report.use == Use.KEEP_ALIVE
+
+
+def test_a_switch_has_the_same_drain():
+    table = ModelTable(300.0, None, None, "a")
+    serve(table, DAY, 0.0)
+    request = Request(DAY)
+    table.handle(events.Asked(request), 1.0)
+    mesh = replace(with_peer(table.shared.target), current=NIGHT, switch=(7, "b"), is_outdated=True, is_turn=True)
+    assert table.handle(mesh, 2.0) == []
+    assert table.busy_nodes() == ["a", "b"]
+    assert table.handle(events.Ended(request), 3.0) == []
+    assert not table.may_change_model
+    peers = with_peer(Target((7, "b"), NIGHT.digest), "drained").peers
+    assert table.handle(replace(mesh, peers=peers), 4.0) == [events.Close(DAY, Unloading(Reason.TURN, other="night"))]
+    assert table.may_change_model
+
+
+def test_a_model_that_fails_is_loaded_again_but_not_in_a_loop():
+    table = ModelTable(300.0, None)
+    serve(table, DAY, 0.0)
+    error = NotReadyError("it has failed")
+    table.handle(events.Closing(DAY), 1.0)
+    assert table.handle(events.Closed(DAY, error), 1.0) == [events.Open(DAY)]
+    table.handle(events.Opened(DAY), 2.0)
+    table.handle(events.Closing(DAY), 3.0)
+    assert table.handle(events.Closed(DAY, error), 3.0) == []
+    assert table.refusal(lambda: None, lambda: None) is error
+    assert table.handle(events.Tick(), 3.0 + RETRY_S) == [events.Open(DAY)]

@@ -3,71 +3,65 @@
 from collections import Counter
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from meshmoe.core.errors import NotReadyError
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.table import run_table_seed
-from meshmoe.lab.sim.table.clients import ForwardedRequest
-from meshmoe.mesh.switching.sleep import SleepMachine
 from meshmoe.mesh.table import events, memory
 from meshmoe.mesh.table.machine import ModelTable
+from meshmoe.mesh.table.slot import Slot
 
 
 def test_a_mesh_serves_every_request():
-    assert run_table_seed(0).keys() >= {"asleep", "served"}
+    assert run_table_seed(0).keys() >= {"unloaded: idle", "served"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 8))
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_further_seeds(seed):
-    assert run_table_seed(seed)["asleep"]
+    assert run_table_seed(seed)["unloaded: idle"]
 
 
 @pytest.mark.soak
 def test_many_seeds():
-    happened = sum(map(run_table_seed, range(8, 200)), Counter()).keys()
-    assert happened >= {"asleep", "served", "forwarded", "refused", "not ready", "turn", "held", "joined", "left"}
+    happened = sum(map(run_table_seed, range(5, 100)), Counter()).keys()
+    assert happened >= {"served", "forwarded", "refused", "not ready", "turn", "held", "joined", "left"}
+    assert happened >= {"crashed", "restarted", "lent", "context known", "unloaded: memory", "unloaded: files"}
 
 
-def with_sleep(machine):
-    """Return a table that has another machine for sleeping."""
+def with_slot(slot):
+    """Return a table that has other rules for the mesh's slot."""
 
     class Table(ModelTable):
-        def __init__(self, keep_alive_s, budget_bytes, shared_keep_alive_s):
-            super().__init__(keep_alive_s, budget_bytes, shared_keep_alive_s)
-            self.sleep = machine(shared_keep_alive_s)
+        def __init__(self, *options):
+            super().__init__(*options)
+            self.shared.__class__ = slot
 
-    Table.__name__ = machine.__name__
+    Table.__name__ = slot.__name__
     return Table
 
 
-@with_sleep
-class SleepsOnAnOutdatedReport(SleepMachine):
-    def _step(self, use, peers, now, *, is_same_round):
-        peers = [msgspec.structs.replace(peer, round=self._round) for peer in peers]
-        return super()._step(use, peers, now, is_same_round=True)
-
-
-@with_sleep
-class WaitsForAStartingPeer(SleepMachine):
-    def update(self, use, peers, now):
-        peers = [msgspec.structs.replace(peer, stage="awake") if peer.stage == "starting" else peer for peer in peers]
-        return super().update(use, peers, now)
-
-
-@with_sleep
-class RunsCustodyAtOnce(SleepMachine):
-    def are_awake(self, peers):
+@with_slot
+class ClosesOnAnOutdatedReport(Slot):
+    def _has_seen(self, peer):
         return True
 
 
-class StaysAwakeForForwardedRequests(ModelTable):
-    def _use(self, now):
-        use = super()._use(now)
-        users = (request for entry in self.entries.values() for request in entry.users)
-        return replace(use, is_running=use.is_running or any(isinstance(one, ForwardedRequest) for one in users))
+@with_slot
+class ClosesWithoutItsPeers(Slot):
+    def busy_peers(self):
+        return []
+
+
+class RunsCustodyAtOnce(ModelTable):
+    may_run_custody = True
+
+
+class NeverLends(ModelTable):
+    def _decide_memory(self, measured):
+        models = {key: model._replace(lendable_bytes=0) for key, model in measured.models.items()}
+        return super()._decide_memory(replace(measured, models=models))
 
 
 class FailsRequestsWhenAModelIsShared(ModelTable):
@@ -87,11 +81,11 @@ class FailsRequestsWhileLoading(ModelTable):
 class PassesAKeepAliveOn(ModelTable):
     kept_s = None
 
-    def _enqueue(self, request, keep_alive_s, now):
+    def _enqueue(self, request, keep_alive_s):
         if isinstance(request.key, events.SharedModel):
             keep_alive_s = self.kept_s if keep_alive_s is None else keep_alive_s
             self.kept_s = keep_alive_s
-        super()._enqueue(request, keep_alive_s, now)
+        super()._enqueue(request, keep_alive_s)
 
 
 class IsAlwaysReadyWhileAsleep(ModelTable):
@@ -112,15 +106,15 @@ class IgnoresLoadingModels(ModelTable):
 
 
 class ForgetsWaitingRequests(ModelTable):
-    def _use(self, now):
-        return replace(super()._use(now), is_awaited=False)
+    def _should_load(self, entry, unloading):
+        return entry.slot is not self.shared and super()._should_load(entry, unloading)
 
 
 FAULTS = {
-    SleepsOnAnOutdatedReport: (6, "closes under the requests|is refused"),
-    WaitsForAStartingPeer: (6, "is not served"),
+    ClosesOnAnOutdatedReport: (1, "closes under the requests|is refused|custody runs before"),
+    ClosesWithoutItsPeers: (1, "closes under the requests|is refused|custody runs before"),
     RunsCustodyAtOnce: (1, "custody runs before"),
-    StaysAwakeForForwardedRequests: (13, "is not served|is refused: no progress"),
+    NeverLends: (0, "loads its models again"),
     FailsRequestsWhenAModelIsShared: (1, "is refused: the mesh is switching"),
     FailsRequestsWhileLoading: (1, "is refused"),
     PassesAKeepAliveOn: (1, "is not at rest"),

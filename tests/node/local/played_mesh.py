@@ -29,7 +29,7 @@ from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.key_usage import UsageBook
-from meshmoe.node.table import driver
+from meshmoe.node.table import driver, runner
 
 PATH = "/v1/completions"
 MODEL_BYTES = 100
@@ -215,25 +215,29 @@ def _revision_of(entry, settings):
 class _Model(SimpleNamespace):
     is_hashed = True
 
+    def limited_to(self, context_tokens):
+        return _Model(**{**vars(self), "context_tokens": context_tokens})
+
     @property
     def context_is_limited(self):
         return self.context_tokens < WHOLE_CONTEXT
 
 
 @asynccontextmanager
-async def _open_model(entry, settings, reserve, _meters):
+async def _open_model(runner, settings):
+    entry = runner.key
     machine = settings.machine
-    await reserve(MODEL_BYTES)
+    await runner.reserve(MODEL_BYTES)
     await trio.sleep(2)
     if machine.is_damaged:
         raise CheckpointError("its file is cut short")
-    reserve.account.track("weights", lambda: Usage(MODEL_BYTES))
+    runner.account.track("weights", lambda: Usage(MODEL_BYTES))
     yield _Model(
         name=entry.name,
         model_name=entry.name,
         revision=entry.path.name,
         context_tokens=machine.context_tokens,
-        worker=_worker(machine.speed),
+        engine=_worker(machine.speed).engine,
     )
 
 
@@ -255,7 +259,7 @@ def _played_machines():
         patch.object(ModelRegistry, "read_card", _no_card),
         patch.object(spreading, "revision_of", _revision_of),
         patch.object(spreading, "identity_of", lambda _, s, is_native, revision: f"{revision} {s.machine.arithmetic}"),
-        patch.object(driver, "free_memory", lambda _: None),
+        patch.object(runner, "free_memory", lambda _: None),
         patch.object(driver, "memory", lambda: SimpleNamespace(available_bytes=1 << 40)),
     ):
         yield

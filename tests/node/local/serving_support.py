@@ -18,5 +18,5 @@ def loaded(node):
 
 async def expected_tokens(path, node):
     greedy = SamplingParams(max_tokens=8, ignore_eos=True, logprobs=0)
-    (tokens,) = await written_alone(path, [tuple(node.tokenizer.encode("Hello"))], [greedy])
+    (tokens,) = await written_alone(path, [tuple(node.shared.loaded().tokenizer.encode("Hello"))], [greedy])
     return [token for token, _ in tokens]

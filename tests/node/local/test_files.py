@@ -60,7 +60,7 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
             for name, path in paths.items():
                 assert tokens_of(await complete(client, name)) == await expected_tokens(path, node)
             loaded = node.models.table.loaded.items()
-            return {entry.name for entry, model in loaded if model.worker.engine.model.files.expert_files()}
+            return {entry.name for entry, model in loaded if model.engine.model.files.expert_files()}
 
     assert await packed_with("on") == {"Org/Small", "Org/Cached"}
     gc.collect()  # Until then, the stopped node holds its lock on the copies, which a real process's exit would free.
@@ -84,7 +84,7 @@ async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_nam
         assert await downloaded() == {"Org/Small", "Org/Cached"}
         assert (await client.get("/mesh/models/Org/Cached")).json()["fits"]
         expected = tokens_of(await complete(client, "Org/Cached"))
-        first = node.model_name
+        first = node.shared.model_name
         switch = await client.post("/mesh/model", json={"name": "Org/Cached"})
         assert json.loads(switch.text.splitlines()[-1]).get("switched"), switch.text
         assert tokens_of(await complete(client, "default")) == expected

@@ -205,9 +205,9 @@ async def test_a_stream_with_a_grammar_and_penalties_outlasts_a_switch_of_the_me
     async with open_home() as home:
         expected = await home.ask(**shape)
         async with home.interrupted(**shape) as answers:
-            before = home.desk.model_changes
+            before = home.desk.shared.changes
             await home.attic.switcher.use(tiny(seed=3))
-            await until(lambda: home.desk.model_changes != before)
+            await until(lambda: home.desk.shared.changes != before)
         assert answers == [expected]
 
 
@@ -252,7 +252,7 @@ async def test_a_stopping_node_finishes_what_it_has_accepted(open_home, model, w
         expected = await home.ask(**shape)
         async with home.interrupted(2, **shape) as answers:
             accepting = home.desk if model == "default" else node
-            await until(lambda: accepting.models._accepted == 2)
+            await until(lambda: len(accepting.models.accepted.tickets) == 2)
             nursery.start_soon(leave, node)
             await until(lambda: node.phase == "leaving")
             if who == "desk" or model != "default":

@@ -53,7 +53,7 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
         assert tokens_of(await complete(client, "")) == mine
         await mesh.remove(node)
         node = await mesh.add("a", None, 1.0, models_dir=models)  # as `meshmoe join` without arguments
-        assert node.model_name == "mine"
+        assert node.shared.model_name == "mine"
         await mesh.remove(node)
 
         node = await mesh.add("a", None, 1.0, no_model=True, models_dir=models, socket_path=tmp_path / "3.sock")
@@ -90,7 +90,7 @@ async def test_the_last_shared_model_of_a_lone_node_becomes_its_default_or_may_b
         await node.switcher.use(path)
         await mesh.remove(node)
         node = await mesh.add("a", None, 1.0, no_model=True)
-        assert (node.phase, node.model_name) == ("serving", "before")
+        assert (node.phase, node.shared.model_name) == ("serving", "before")
         await mesh.remove(node)
         shutil.rmtree(path)
         node = await mesh.add("a", None, 1.0, no_model=True)

@@ -70,8 +70,8 @@ async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(t
         assert [model["name"] for model in (await there.get("/api/ps")).json()["models"]][1:] == ["Org/Small"]
         assert 'meshmoe_local_model_loads_total{model="Org/Small"} 1.0' in (await here.get("/metrics")).text
         model = next(iter(a.models.table.loaded.values()))
-        assert model.worker.engine.backend.threads.size == 2
-        trunk, tokenizer = weakref.ref(model.worker.engine.model.trunk), weakref.ref(model.tokenizer)
+        assert model.engine.backend.threads.size == 2
+        trunk, tokenizer = weakref.ref(model.engine.model.trunk), weakref.ref(model.tokenizer)
         stopped = await there.post("/api/generate", json={"model": "small", "keep_alive": 0})
         assert (stopped.json()["done_reason"], loaded(a), trunk(), tokenizer()) == ("unload", [], None, None)
 

@@ -127,7 +127,7 @@ async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, mo
         async with trio.open_nursery() as nursery:
             for _ in range(30):
                 nursery.start_soon(embed, "a " * 500)
-            await until(lambda: b.models._accepted == 30)
+            await until(lambda: len(b.models.accepted.tickets) == 30)
             nursery.start_soon(embed, "a a")
             await until(lambda: [entry.requests for entry in a.models.table.local_entries] == [17])
             released.set()

@@ -53,7 +53,7 @@ def test_a_node_of_a_test_mesh_is_ready_when_added_and_has_fixed_speeds(tmp_path
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             node = await mesh.add("a", tiny(), 1.0)
-            node.require_ready()
+            node.shared.require_ready()
             with trio.fail_after(120):
                 await until(lambda: (info := published(node, "a")) and info.read_bytes_per_s)
             return published(node, "a").read_bytes_per_s

@@ -58,7 +58,7 @@ async def test_the_files_follow_the_first_answer_and_give_the_same_tokens(tmp_pa
 
         assert tokens_of(await complete(client, "m", prompt=PROMPT)) == first
         (model,) = node.models.table.loaded.values()
-        assert model.worker.engine.model.maps_trunk
+        assert model.engine.model.maps_trunk
         assert {file.name: file.stat().st_mtime_ns for file in directory.iterdir()} == written
         assert hashed == [1]
     assert Checkpoint.open(path).manifest().model_digest[:16] in directory.name

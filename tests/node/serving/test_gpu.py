@@ -26,7 +26,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration
 from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
-from tests.node.support import GREEDY, open_test_mesh, written, written_alone
+from tests.node.support import GREEDY, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except
 
@@ -56,7 +56,7 @@ def test_a_text_begun_on_a_gpu_goes_on_without_one(tmp_path):
             assert "MESHMOE_GPU_SELF_TEST=off" in gpu.status().gpu_warning
             assert plain.status().gpu_warning == ""
             begun = []
-            async with gpu.generate(GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)) as events:
+            async with generating(gpu, GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)) as events:
                 async for event in events:
                     begun.append((event.token_id, event.logprob))
                     if len(begun) == BEGUN:
@@ -263,7 +263,7 @@ def test_layers_computed_on_a_peers_gpu(what, tmp_path):
             assert gpu.status().gpu.name == device.name
             run_pipelines(plain, ((LayerRange("card", 0, plain.worker.model.config.num_hidden_layers),),))
             text = []
-            async with plain.generate(GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)) as events:
+            async with generating(plain, GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)) as events:
                 async for event in events:
                     if not isinstance(event, TokenEvent):
                         break

@@ -10,7 +10,7 @@ from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.transport.messages import LayerRange
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling
-from tests.node.support import SEEDED, open_test_mesh, written, written_alone
+from tests.node.support import SEEDED, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines
 
 pytestmark = pytest.mark.slow
@@ -56,7 +56,7 @@ def test_a_response_continues_when_the_node_with_the_loop_is_killed(tmp_path, mo
             run_pipelines(home, ((LayerRange("b", 1, LOOP.stop),),))
             found = []
             with trio.CancelScope(shield=True):
-                async with home.generate(GenerationRequest(prompt_ids=PROMPT, sampling=LONG)) as events:
+                async with generating(home, GenerationRequest(prompt_ids=PROMPT, sampling=LONG)) as events:
                     async for event in events:
                         if isinstance(event, TokenEvent):
                             found.append((event.token_id, event.logprob))

@@ -17,8 +17,8 @@ def test_ids_that_only_the_model_has_are_taken_back(tmp_path):
             node = await mesh.add("a", directory, 1.0)
             await mesh.settle()
             await nursery.start(serve_api, node, node.settings.socket_path)
-            last = node.vocabulary_size - 1
-            assert last >= len(node.tokenizer)
+            last = node.shared.loaded().vocabulary_size - 1
+            assert last >= len(node.shared.loaded().tokenizer)
             transport = httpx2.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
             async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=60) as client:
                 asked = {"max_tokens": 2, "logit_bias": {str(last): 100}, "meshmoe": {"token_ids": True}}

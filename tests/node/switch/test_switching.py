@@ -35,7 +35,16 @@ from meshmoe.node.node import Node
 from meshmoe.node.switch import driver
 from meshmoe.node.switch.preparing import capacity_for
 from meshmoe.state.settings import NodeSettings
-from tests.node.support import GREEDY, READY_TIMEOUT_S, make_node, open_test_mesh, settings, written, written_alone
+from tests.node.support import (
+    GREEDY,
+    READY_TIMEOUT_S,
+    generating,
+    make_node,
+    open_test_mesh,
+    settings,
+    written,
+    written_alone,
+)
 
 PROMPT = (5, 90, 17, 44, 201, 8)
 
@@ -64,7 +73,9 @@ async def all_serve(nodes, model: Path) -> None:
     """Wait until the nodes serve a model together, and check that they generate what it does on one node."""
 
     def serves(node: Node) -> bool:
-        is_ready = node.model_name == model.name and node.status().serving.ready and not node.worker.coverage.lacking()
+        is_ready = (
+            node.shared.model_name == model.name and node.status().serving.ready and not node.worker.coverage.lacking()
+        )
         return is_ready and len(node.network.membership.present()) == len(nodes) - 1
 
     await until(lambda: all(map(serves, nodes)))
@@ -93,13 +104,12 @@ def test_a_node_reports_no_more_context_than_its_kv_cache_holds(tmp_path: Path, 
         async with open_test_mesh(tmp_path) as mesh:
             a = await mesh.add("a", models["m1"], 1.0, kv_cache_bytes=96 << 10)
             await mesh.settle()
-            tokens = a.context_tokens
+            tokens = a.shared.loaded().context_tokens
             assert tokens < a.worker.model.context_length
-            with a.pinned() as pinned:
-                assert pinned.context_tokens == a.status().model.context_tokens == tokens
+            assert a.status().model.context_tokens == tokens
             assert len(await written(a, (5,) * (tokens - 1), GREEDY)) == 1
             with pytest.raises(RequestError, match="by at least 1, or give the node a larger --context"):
-                PromptEncoder(a).check_ids([5] * tokens)
+                PromptEncoder(a.shared.loaded()).check_ids([5] * tokens)
 
     trio.run(main)
 
@@ -114,29 +124,26 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
             assert not (tmp_path / "b" / HISTORY_FILE).exists()
             old, key = [weakref.ref(node.worker.model.trunk) for node in (a, b)], b.security.key
             request = GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)
-            async with trio.open_nursery() as nursery:
-                with a.pinned() as running, a.pinned() as tokenized:
-                    first = await written(running, PROMPT, GREEDY)
-                    nursery.start_soon(b.switcher.use, models["m2"])
-                    await until(
-                        lambda: (
-                            b.status().switch
-                            and b.status().switch.waiting_for == ["a"]
-                            and not b.status().serving.ready
-                            and not a.status().serving.ready
-                        )
+            async with trio.open_nursery() as nursery, a.models.use(await a.models.select(None)) as running:
+                first = await written(running, PROMPT, GREEDY)
+                nursery.start_soon(b.switcher.use, models["m2"])
+                await until(
+                    lambda: (
+                        b.status().switch
+                        and b.status().switch.waiting_for == ["a"]
+                        and not b.status().serving.ready
+                        and not a.status().serving.ready
                     )
-                    assert b.status().switch.stage == "draining"
-                    for late in (a, b, tokenized):
-                        with pytest.raises(NotReadyError, match="switching its model"):
-                            late.generate(request)
-                    assert await written(running, PROMPT, GREEDY) == first, (
-                        "b still computes for a request that has begun"
-                    )
+                )
+                assert b.status().switch.stage == "draining"
+                for late in (a, b):
+                    with pytest.raises(NotReadyError, match="switching its model"):
+                        late.shared.require_ready()
+                assert await written(running, PROMPT, GREEDY) == first, "b still computes for a request that has begun"
             await all_serve([a, b], models["m2"])
             with pytest.raises(NotReadyError):
-                tokenized.generate(request)
-            del running, tokenized, late
+                running.generate(request)
+            del running, late
             gc.collect()
             with trio.fail_after(60):
                 while any(ref() is not None for ref in old):  # a worker thread may still be returning from its job
@@ -237,13 +244,13 @@ def test_a_failed_switch_leaves_the_old_model_serving(
             a = await mesh.add("a", old, 1.0, capacity=capacity)
             b = await mesh.add("b", None, 1.0, capacity=capacity)
             await mesh.settle()
-            changes = a.model_changes, b.model_changes
+            changes = a.shared.changes, b.shared.changes
             with pytest.raises(CheckpointError, match="tokenizer"):
                 await a.switcher.use(damaged)
             assert a.status().switch is None
             with pytest.raises(CapacityError, match=r"keeps old and does not switch to m1: it needs .* of capacity"):
                 await a.switcher.use(large)
-            assert (a.model_changes, b.model_changes) == changes
+            assert (a.shared.changes, b.shared.changes) == changes
             assert len(list((tmp_path / "b" / "models").iterdir())) == 1, "nothing was copied"
 
             with pytest.raises(CapacityError, match=r"returns to old, because m1 could not be loaded"):
@@ -264,7 +271,7 @@ def test_a_failed_switch_leaves_the_old_model_serving(
 def test_a_request_that_outlasts_the_drain_gets_a_retryable_error(
     tmp_path: Path, models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "DEFAULT", dataclasses.replace(DEFAULT, drain_s=0.5))
+    monkeypatch.setattr("meshmoe.mesh.table.machine.DRAIN_S_MAX", 0.5)
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
@@ -273,7 +280,7 @@ def test_a_request_that_outlasts_the_drain_gets_a_retryable_error(
             request = GenerationRequest(prompt_ids=PROMPT, sampling=SamplingParams(max_tokens=100, ignore_eos=True))
             async with trio.open_nursery() as nursery:
                 with pytest.raises(NotReadyError, match="switching its model"), trio.fail_after(READY_TIMEOUT_S):
-                    async with a.generate(request):
+                    async with generating(a, request):
                         nursery.start_soon(a.switcher.use, models["m2"])
                         await trio.sleep_forever()  # a client that has stopped reading
             await all_serve([a], models["m2"])

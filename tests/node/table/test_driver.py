@@ -23,6 +23,7 @@ from meshmoe.node.local.catalog import Weights
 from meshmoe.node.serving import account
 from meshmoe.node.serving.account import Usage
 from meshmoe.node.table import driver
+from meshmoe.node.table import runner as running
 from meshmoe.node.table.driver import FREE_BYTES_MIN, TableDriver
 
 A, B, C = (Weights(name, Path(name), "generate", 100, 0, "") for name in "abc")
@@ -41,15 +42,16 @@ class Machine:
         self.used_bytes = 0
 
     @asynccontextmanager
-    async def open(self, entry, reserve, _meters):
-        await reserve(entry.size_bytes)
+    async def open(self, runner):
+        entry = runner.key
+        await runner.reserve(entry.size_bytes)
         await trio.sleep(LOAD_S)
         if self.broken is not None:
             raise self.broken
         self.log.append(f"+{entry.name}")
         self.used_bytes += entry.size_bytes
         try:
-            reserve.account.track("weights", lambda: Usage(entry.size_bytes, vram_bytes=entry.size_bytes))
+            runner.account.track("weights", lambda: Usage(entry.size_bytes, vram_bytes=entry.size_bytes))
             yield SimpleNamespace(name=entry.name)
         finally:
             self.used_bytes -= entry.size_bytes
@@ -66,7 +68,7 @@ class Machine:
 def machine(monkeypatch):
     made = Machine()
     monkeypatch.setattr(driver, "memory", lambda: Memory(0, FREE_BYTES_MIN + made.total_bytes - made.used_bytes))
-    monkeypatch.setattr(driver, "free_memory", lambda _: None)
+    monkeypatch.setattr(running, "free_memory", lambda _: None)
     return made
 
 
@@ -186,11 +188,12 @@ async def test_a_small_model_passes_a_large_one_that_waits(machine):
 @simulated
 async def test_a_load_that_stalls_blocks_only_a_model_that_needs_its_memory(machine):
     @asynccontextmanager
-    async def open_model(entry, reserve, meters):
+    async def open_model(runner):
+        entry = runner.key
         if entry == A:
-            await reserve(entry.size_bytes)
+            await runner.reserve(entry.size_bytes)
             await trio.sleep(200)
-        async with machine.open(entry, reserve, meters) as model:
+        async with machine.open(runner) as model:
             yield model
 
     machine.models = TableDriver(ModelTable(300.0, None))
@@ -221,9 +224,9 @@ async def test_waiting_requests_take_no_steps(machine, monkeypatch):
 @simulated
 async def test_an_idle_model_gives_up_its_vram(machine):
     @asynccontextmanager
-    async def open_on_gpu(entry, reserve, meters):
-        await reserve.free_vram(lambda: bool(machine.used_bytes))
-        async with machine.open(entry, reserve, meters) as model:
+    async def open_on_gpu(runner):
+        await runner.free_vram(lambda: bool(machine.used_bytes))
+        async with machine.open(runner) as model:
             yield model
 
     machine.models = TableDriver(ModelTable(math.inf, None))
@@ -237,21 +240,21 @@ async def test_an_idle_model_gives_up_its_vram(machine):
 
 @simulated
 async def test_an_open_model_books_more_within_the_budget(machine):
-    reserves = {}
+    runners = {}
 
-    def open_model(entry, reserve, meters):
-        reserves[entry] = reserve
-        return machine.open(entry, reserve, meters)
+    def open_model(runner):
+        runners[runner.key] = runner
+        return machine.open(runner)
 
     machine.models = TableDriver(ModelTable(math.inf, 220))
     await machine.nursery.start(machine.models.run, open_model)
     await machine.ask(B)
     async with machine.models.use(Request(A)):
         with patch.object(account, "SMALL_LEASE_BYTES", 0):
-            async with reserves[A].account.lease("images", 50):
-                assert (machine.log, reserves[A].booked_bytes) == (["+b", "+a", "-b"], 150)
+            async with runners[A].account.lease("images", 50):
+                assert (machine.log, runners[A].entry.memory_bytes) == (["+b", "+a", "-b"], 150)
                 with pytest.raises(CapacityError, match=r"\(30 bytes\) are missing: raise --local-memory"):
-                    async with reserves[A].account.lease("images", 100):
+                    async with runners[A].account.lease("images", 100):
                         pass
     await machine.ask(replace(C, size_bytes=120))
     assert machine.log[3:] == ["+c"]
@@ -318,25 +321,43 @@ async def test_a_model_whose_files_are_gone_is_unloaded(machine):
 
 
 def test_a_model_that_was_frozen_with_the_nodes_objects_is_still_freed(monkeypatch):
-    calls, marker = [], driver._Cycle()
+    calls, marker = [], running._Cycle()
     for name in ("collect", "unfreeze", "freeze"):  # the real ones take a second in a test process
         monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
-    driver.free_memory(weakref.ref(marker))
-    driver.free_memory(lambda: None)
+    running.free_memory(weakref.ref(marker))
+    running.free_memory(lambda: None)
     assert calls == ["collect", "unfreeze", "collect", "freeze", "collect"]
 
 
 def test_a_model_that_fits_its_budget_with_a_small_context_loads_for_a_request_that_may_not_wait(machine):
     @asynccontextmanager
-    async def open_model(entry, reserve, _meters):
-        yield await reserve(2 * entry.size_bytes, least_bytes=entry.size_bytes)
+    async def open_model(runner):
+        entry = runner.key
+        yield await runner.reserve(2 * entry.size_bytes, least_bytes=entry.size_bytes), runner.entry.memory_bytes
 
     async def main():
         models = TableDriver(ModelTable(300.0, 150))
         async with trio.open_nursery() as nursery:
             await nursery.start(models.run, open_model)
-            async with models.use(Request(A, may_wait=False)) as spare_bytes:
-                assert (spare_bytes, models.machine.entries[A].memory_bytes) == (-50, 150)
+            async with models.use(Request(A, may_wait=False)) as (spare_bytes, booked_bytes):
+                assert (spare_bytes, booked_bytes) == (-50, 150)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@simulated
+async def test_each_unloading_has_its_reason(machine, caplog):
+    caplog.set_level("INFO")
+    await machine.ask(A, keep_alive_s=1)
+    await trio.sleep(2)
+    for entry in (B, C, replace(HUGE, size_bytes=100)):
+        await machine.ask(entry)
+    await machine.models.unload("c")
+    machine.models.keep_only([])
+    await trio.sleep(1)
+    reasons = {key.name: unloading.reason for key, unloading in machine.models.unloaded.items()}
+    assert reasons == {"a": "idle", "b": "memory", "c": "stopped", "huge": "files"}
+    assert "unloaded b, because huge needed its memory on this node" in caplog.text
+    await machine.ask(A)
+    assert A not in machine.models.unloaded

@@ -201,7 +201,7 @@ async def test_a_transfer_ends_when_its_model_falls_asleep(tiny, tmp_path):
         a.network.messenger._handlers[UnitRequest] = lambda *_: None
         b.worker.custody.intake.start(Intake(ExpertSet.of([expert]), "a"))
         await until(lambda: UnitName.of_expert(expert) in b.network.unit_client.transfers)
-        await client.post("/api/generate", json={"model": a.model_name, "keep_alive": 0})
+        await client.post("/api/generate", json={"model": a.shared.model_name, "keep_alive": 0})
         await until(lambda: a.phase == b.phase == "asleep")
         assert held(store.directory / "experts") == []
         assert not b.network.unit_client.transfers

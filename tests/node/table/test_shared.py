@@ -1,18 +1,24 @@
 """The shared model sleeps and wakes on real nodes."""
 
+import json
 import re
 import shutil
 import time
 import weakref
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 import trio
+from click.testing import CliRunner
 
+from meshmoe.cli.main import cli
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import Memory
 from meshmoe.node import attachment
 from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.table import driver
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.model.store.stores import small_gguf
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
@@ -30,54 +36,129 @@ async def put_to_sleep(client, *nodes):
     await all_asleep(*nodes)
 
 
-@in_trio
-async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, tmp_path):
+@asynccontextmanager
+async def sleeping_mesh(tiny, tmp_path, **options):
+    """Yield two nodes that both are needed, once they have answered a request and fallen asleep."""
     async with open_test_mesh(tmp_path) as mesh:
-        a = await mesh.add("a", tiny(), 0.6, shared_keep_alive_s=3600.0)
-        b = await mesh.add("b", None, 0.6)
+        a = await mesh.add("a", tiny(), 0.6, shared_keep_alive_s=3600.0, **options)
+        b = await mesh.add("b", None, 0.6, **options)
         await mesh.settle()
         here = await client_of(a, mesh)
         there = await client_of(b, mesh)
         expected = tokens_of(await complete(here, "default"))
-        (entry,) = a.models.table.machine.entries.values()
+        awake = b.status()
+        trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
+        await put_to_sleep(there, a, b)
+        yield SimpleNamespace(
+            mesh=mesh, a=a, b=b, here=here, there=there, expected=expected, awake=awake, trunks=trunks
+        )
+
+
+@in_trio
+async def test_any_node_wakes_the_mesh_without_moving_weights(tiny, tmp_path):
+    async with sleeping_mesh(tiny, tmp_path) as it:
+        nodes = it.a, it.b
+        before = [(node.network, node.generation, node.unit_server.sent_bytes) for node in nodes]
+        for client in (it.there, it.here):
+            assert tokens_of(await complete(client, "default")) == it.expected
+            await it.mesh.settle()
+            assert [(node.network, node.generation, node.unit_server.sent_bytes) for node in nodes] == before
+            await put_to_sleep(client, *nodes)
+        assert it.a.meters().totals.completion_tokens == 2 * len(it.expected)
+
+
+@in_trio
+async def test_a_sleeping_model_frees_its_weights(tiny, tmp_path):
+    async with sleeping_mesh(tiny, tmp_path) as it:
+        assert [trunk() for trunk in it.trunks] == [None, None]
+
+
+@in_trio
+async def test_monitoring_and_invalid_requests_neither_wake_a_model_nor_keep_it_awake(tiny, tmp_path):
+    async with sleeping_mesh(tiny, tmp_path) as it:
+        for path in ("/health", "/v1/models", "/api/tags", "/metrics", "/mesh/models"):
+            assert (await it.there.get(path)).status_code == 200, path
+        assert (await it.there.post("/api/show", json={"model": "default"})).status_code == 200
+        assert (await it.there.get("/api/ps")).json()["models"] == []
+        assert (await complete(it.there, "default", temperature="hot")).status_code == 400
+        assert (it.a.phase, it.b.phase) == ("asleep", "asleep")
+
+        await complete(it.here, "default")
+        (entry,) = it.a.models.table.machine.entries.values()
         await until(lambda: not entry.users)
         used_s = entry.used_s
-        assert (await here.post("/api/show", json={"model": "default"})).status_code == 200
+        assert (await it.here.post("/api/show", json={"model": "default"})).status_code == 200
         await until(lambda: not entry.users)
-        assert entry.used_s == used_s, "a client that polls must not keep the model awake"
-        needs = [peer.switch_off for peer in b.status().peers]
-        assert needs == ["service", "service"]
-        connected = [(node.network, node.generation, node.unit_server.sent_bytes) for node in (a, b)]
-        trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
+        assert entry.used_s == used_s
 
-        for client in (there, here):
-            await put_to_sleep(client, a, b)
-            assert [trunk() for trunk in trunks] == [None, None]
-            assert sum(peer.experts_stored for peer in b.status().peers) >= b.status().model.experts
-            for path in ("/health", "/v1/models", "/api/tags", "/metrics", "/mesh/models"):
-                assert (await client.get(path)).status_code == 200, path
-            assert (await client.post("/api/show", json={"model": "default"})).status_code == 200
-            assert (await client.get("/api/ps")).json()["models"] == []
-            assert (await complete(client, "default", temperature="hot")).status_code == 400
-            assert [peer.state for peer in b.status().peers] == ["alive", "alive"]
-            await until(lambda: [peer.switch_off for peer in b.status().peers] == needs)
-            assert (a.phase, b.phase) == ("asleep", "asleep")
 
-            assert tokens_of(await complete(client, "default")) == expected
-            await mesh.settle()
-            assert [(node.network, node.generation, node.unit_server.sent_bytes) for node in (a, b)] == connected
-        assert a.meters().totals.completion_tokens == 2 * len(expected)
+@in_trio
+async def test_the_status_of_a_sleeping_mesh_says_what_a_request_would_get_and_why_it_sleeps(tiny, tmp_path):
+    async with sleeping_mesh(tiny, tmp_path, kv_cache_bytes=96 << 10) as it:
+        await until(lambda: [peer.switch_off for peer in it.b.status().peers] == ["service", "service"])
+        status = it.b.status()
+        assert [peer.state for peer in status.peers] == ["alive", "alive"]
+        assert sum(peer.experts_stored for peer in status.peers) >= status.model.experts
+        assert 0 < status.model.context_tokens < status.model.model_context_tokens
+        for node in (it.a, it.b):
+            command = ["ps", "--socket", str(node.settings.socket_path)]
+            shown = await trio.to_thread.run_sync(CliRunner().invoke, cli, command)
+            assert re.search("was unloaded, because it was (stopped on b|idle for)", shown.stderr), shown.output
 
-        await put_to_sleep(here, a, b)
-        await mesh.remove(a)
+
+@in_trio
+async def test_a_sleeping_mesh_names_the_node_that_it_has_lost(tiny, tmp_path):
+    async with sleeping_mesh(tiny, tmp_path) as it:
+        b = it.b
+        await it.mesh.remove(it.a)
         await until(lambda: not b.network.peers.serving())
-        health = await there.get("/health")
-        assert (health.status_code, "start a" in health.text, b.phase) == (503, True, "asleep")
-        assert not b.status().serving.ready
-        assert "start a" in (await complete(there, "default")).text
-        a = await mesh.add("a", None, 0.6, peers=(), shared_keep_alive_s=3600.0)
+        health = await it.there.get("/health")
+        assert health.status_code == 503
+        assert "start a" in health.text
+        assert b.phase == "asleep"
+        assert "start a" in (await complete(it.there, "default")).text
+        await it.mesh.add("a", None, 0.6, peers=(), shared_keep_alive_s=3600.0)
         await until(lambda: b.worker is not None and b.status().serving.ready)
-        assert tokens_of(await complete(there, "default")) == expected
+        assert tokens_of(await complete(it.there, "default")) == it.expected
+
+
+@in_trio
+async def test_a_document_search_loads_each_model_once(tiny, tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    install(make_model(tmp_path / "bert"), tmp_path / "models", "Org/Vectors")
+    path = shutil.copytree(tiny(), tmp_path / "chat")
+    config = json.loads((path / "config.json").read_text())
+    (path / "config.json").write_text(json.dumps({**config, "max_position_embeddings": 1 << 17}))
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", path, 0.6, shared_keep_alive_s=3600.0, models_dir=tmp_path / "models")
+        await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        client = await client_of(a, mesh)
+        table = a.models.table
+
+        def booked_bytes():
+            return sum(one.account.usage().booked_bytes for one in table.runners.values() if one.model)
+
+        total_bytes = booked_bytes() + driver.FREE_BYTES_MIN  # Nothing is left for another model.
+
+        def memory():
+            used_bytes = sum(one.account.usage().used_bytes for one in table.runners.values() if one.model)
+            return Memory(total_bytes, total_bytes - used_bytes)
+
+        monkeypatch.setattr(driver, "memory", memory)
+        expected = tokens_of(await complete(client, "default"))
+        started = len(caplog.messages)
+        for _ in range(20):
+            assert (await client.post("/v1/embeddings", json={"model": "vectors", "input": "a"})).status_code == 200
+            assert tokens_of(await complete(client, "default")) == expected
+        assert a.worker.memory.lent_bytes > 0
+        assert re.findall(r"loaded (\S+)", "\n".join(caplog.messages[started:])) == ["Org/Vectors"]
+
+        await put_to_sleep(client, *mesh.nodes)
+        assert tokens_of(await complete(client, "default")) == expected
+        assert loaded(a) == ["Org/Vectors"], "waking leaves the embedder its memory"
+        await table.unload("Org/Vectors")
+        await until(lambda: not a.worker.memory.lent_bytes)
 
 
 @in_trio
@@ -86,7 +167,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
         node = await mesh.add("a", tiny(), 1.0, keep_alive_s=0.0)
         client = await client_of(node, mesh)
         await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
-        assert (node.models.table.machine.may_sleep, node.phase) == (False, "serving")
+        assert (node.models.table.machine.shared.may_sleep, node.phase) == (False, "serving")
 
         await client.post("/mesh/model", json={"path": str(tiny(seed=1)), "may_sleep": True})
         await all_asleep(node)
@@ -109,7 +190,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
 
         await all_asleep(node)
         await node.switcher.use(tiny())
-        assert (node.models.table.machine.may_sleep, node.phase) == (False, "serving")
+        assert (node.models.table.machine.shared.may_sleep, node.phase) == (False, "serving")
 
 
 @in_trio

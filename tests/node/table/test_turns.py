@@ -27,7 +27,7 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         there = await client_of(b, mesh)
         expected = {"day": tokens_of(await complete(there, "day"))}
         await a.switcher.use(night)
-        await until(lambda: b.model_name == "night" and b.worker is not None)
+        await until(lambda: b.shared.model_name == "night" and b.worker is not None)
         await mesh.settle()
         expected["night"] = expected["default"] = tokens_of(await complete(there, "default"))
         assert [model["id"] for model in (await there.get("/v1/models")).json()["data"]] == ["night", "day"]
@@ -36,14 +36,23 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         async def ask(client, name):
             assert tokens_of(await complete(client, name)) == expected[name]
 
-        for _ in range(changes // 2):
-            await ask(there, "day")
-            await ask(here, "default")
+        async def watch():
+            while True:
+                status = a.status()
+                assert not status.serving.ready or [peer.state for peer in status.peers] == ["alive", "alive"]
+                await trio.sleep(0.02)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            for _ in range(changes // 2):
+                await ask(there, "day")
+                await ask(here, "default")
+            nursery.cancel_scope.cancel()
         async with trio.open_nursery() as nursery:
             for client, name in ((here, "day"), (there, "night"), (there, "day")):
                 nursery.start_soon(ask, client, name)
         assert [(node.unit_server.sent_bytes, node.network, node.generation) for node in (a, b)] == before
-        assert a.model_changes > changes
+        assert a.shared.changes > changes
 
         for name, left in (("night", ["day"]), ("day", [])):
             command = ["model", "unshare", name, "--socket", str(b.settings.socket_path)]

@@ -35,7 +35,7 @@ def test_a_node_without_a_kv_cache_is_not_ready_and_tells_its_peers(tmp_path, ti
         async with open_test_mesh(tmp_path) as mesh:
             node = await mesh.add("a", tiny(), 1.0, kv_cache_bytes=1)
             with pytest.raises(CapacityError, match="too small for any request: raise --kv-cache"):
-                node.require_ready()
+                node.shared.require_ready()
             assert not node.status().serving.ready
             return node.status().model.context_tokens, node.worker.kv_tokens_max
 

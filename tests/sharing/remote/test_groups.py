@@ -26,6 +26,7 @@ from meshmoe.sharing.drivers.group import timing
 from meshmoe.sharing.drivers.group.leading import Leading
 from meshmoe.sharing.remote import group_links
 from meshmoe.transport.messages import LayerRange
+from tests.node.support import generating
 from tests.sharing.remote.groups import formed, led, passes, run
 from tests.sharing.remote.kv.conftest import patient  # noqa: F401
 from tests.sharing.remote.kv.support import ENDLESS, LONG, SHORT, ask, expected, full_blocks, long_model, until
@@ -216,7 +217,7 @@ def test_a_request_continues_when_a_follower(tmp_path, how, family):
         await formed(a, b, c)
         follower, others = (b, 1) if how == "stops" else (c, 2)
         found, stage = [], "in the group"
-        async with a.generate(GenerationRequest(prompt_ids=prompt, sampling=long)) as events:
+        async with generating(a, GenerationRequest(prompt_ids=prompt, sampling=long)) as events:
             async for event in events:
                 if not isinstance(event, TokenEvent):
                     break

@@ -10,7 +10,7 @@ import trio
 
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.transport.messages import LayerRange
-from tests.node.support import open_test_mesh
+from tests.node.support import generating, open_test_mesh
 from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except
 from tests.vision_models import continued, noise, prompted, seeing
@@ -35,11 +35,11 @@ def test_a_peer_computes_what_another_node_sees(family, layers, tmp_path):
             run_pipelines(asker, ((LayerRange("holder", 0, layers),),))
             out = io.BytesIO()
             noise(1, 200, 150).save(out, "PNG")
-            look = await asker.vision.look(out.getvalue())
+            look = await asker.shared.loaded().vision.look(out.getvalue())
             ids = tuple(given["input_ids"][0].tolist())
             asked = GenerationRequest(prompt_ids=ids, sampling=SamplingParams(max_tokens=COUNT, ignore_eos=True))
             for _ in range(2):  # the second time it is known, at home and at the peer
-                async with asker.generate(asker.vision.place(asked, [look])) as events:
+                async with generating(asker, asker.shared.loaded().vision.place(asked, [look])) as events:
                     assert [event.token_id async for event in events if isinstance(event, TokenEvent)] == wanted
             assert asker.worker.client.pipeline_calls["answered"] > COUNT
 
@@ -67,10 +67,10 @@ def test_images_in_streams_have_transformers_values_and_the_same_bits_on_two_nod
         for image in images:
             file = io.BytesIO()
             image.save(file, "PNG")
-            looks.append(await node.vision.look(file.getvalue()))
+            looks.append(await node.shared.loaded().vision.look(file.getvalue()))
         sampling = SamplingParams(max_tokens=40, ignore_eos=True, logprobs=0)
         asked = GenerationRequest(prompt_ids=tuple(given["input_ids"][0].tolist()), sampling=sampling, cache_salt=salt)
-        async with node.generate(node.vision.place(asked, looks)) as events:
+        async with generating(node, node.shared.loaded().vision.place(asked, looks)) as events:
             return [(event.token_id, event.logprob) async for event in events if isinstance(event, TokenEvent)]
 
     async def main():

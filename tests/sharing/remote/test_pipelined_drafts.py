@@ -28,7 +28,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.model.mtp_layers import make_with_mtp
-from tests.node.support import SEEDED
+from tests.node.support import SEEDED, generating
 from tests.sharing.remote import groups
 from tests.sharing.remote.kv.conftest import patient  # noqa: F401
 from tests.sharing.remote.kv.support import LONG, SHORT, ask, expected, is_protected, long_model, run_mesh, until
@@ -220,7 +220,7 @@ def test_standby_copies_hold_only_verified_tokens(tmp_path):
         run_pipelines(a, ((LayerRange(NodeId("b"), 1, 3),),))
         text, found = [*LONG, *(token for token, _ in tokens)], []
         a.worker.engine.backend.draft_model = Guesser(text, loaded.vocabulary_size, 0.7, random.Random(1))
-        async with a.generate(GenerationRequest(prompt_ids=LONG, sampling=sampling)) as events:
+        async with generating(a, GenerationRequest(prompt_ids=LONG, sampling=sampling)) as events:
             async for event in events:
                 if isinstance(event, TokenEvent):
                     found.append((event.token_id, event.logprob))

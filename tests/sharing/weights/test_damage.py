@@ -11,7 +11,7 @@ from meshmoe.engine.kvcache import disk
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.sharing.weights import rechecks
 from tests.model.store.stores import map_small_experts, small_gguf
-from tests.node.support import GREEDY, open_test_mesh, written, written_alone
+from tests.node.support import GREEDY, generating, open_test_mesh, written, written_alone
 from tests.sharing.weights.one_copy_support import until
 
 pytestmark = pytest.mark.slow
@@ -93,7 +93,7 @@ def test_a_running_request_fails(tmp_path, model):
             node = await mesh.add("a", model, 1.0)
             files = expert_files(node)[:1]
             request = GenerationRequest(prompt_ids=PROMPT, sampling=SamplingParams(max_tokens=100, ignore_eos=True))
-            async with node.generate(request) as events:
+            async with generating(node, request) as events:
                 await anext(events)  # it pauses, because nobody reads its tokens
                 damage(files)
                 reveal(files)

@@ -9,7 +9,9 @@ from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import ModelKey, Request, SharedModel
 
 SHARED_BYTES = 80
-"""The RAM that a shared model takes on each node."""
+KV_BYTES = 30
+LENDABLE_BYTES = 20
+"""The RAM that a shared model takes on each node, its KV cache's part of that, and what that cache can give up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +23,9 @@ class LocalModel:
 
 
 LOCAL_MODELS = (LocalModel("tiny", 15), LocalModel("chat", 70), LocalModel("coder", 90), LocalModel("huge", 1000))
+
+SEARCH_MODELS = (LocalModel("embedder", 22), LocalModel("reranker", 14))
+"""The smallest node can hold them beside a shared model only if its KV cache gives way."""
 
 STALLED = LocalModel("stalled", 4)
 """Its drive answers only when the world says so."""
@@ -37,6 +42,7 @@ class Client:
         is_forwarded: Whether it has come through another node.
         keep_alive_s: Its ``keep_alive`` field.
         takes_s: How long it runs; None for a random time.
+        context: The context that it has got.
     """
 
     node: NodeId
@@ -45,6 +51,7 @@ class Client:
     is_forwarded: bool = False
     keep_alive_s: float | None = None
     takes_s: float | None = None
+    context: int = 0
 
 
 class ForwardedRequest(Request):

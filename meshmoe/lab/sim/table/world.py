@@ -12,11 +12,24 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.process import Weather
-from meshmoe.lab.sim.switching import EXPERTS, FIRST, SMALL, STEP_S, Disk, SwitchNode, SwitchWorld
-from meshmoe.lab.sim.table.clients import LOCAL_MODELS, STALLED, Client, LocalModel, key_of
+from meshmoe.lab.sim.table.clients import LOCAL_MODELS, SEARCH_MODELS, STALLED, Client, LocalModel, key_of
 from meshmoe.lab.sim.table.node import TableNode
+from meshmoe.lab.sim.table.switching import (
+    BROKEN,
+    EXPERTS,
+    FIRST,
+    HUGE,
+    LARGE,
+    SMALL,
+    STEP_S,
+    Disk,
+    SwitchNode,
+    SwitchWorld,
+)
+from meshmoe.mesh.switching.machine import SwitchMachine
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.switching.shares import share_of
+from meshmoe.mesh.switching.target import Reason
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import ModelKey
 from meshmoe.mesh.table.machine import ModelTable
@@ -29,21 +42,48 @@ _DETECTION_S = 30.0
 
 _WAIT_S_MAX = 90.0
 _RACING_REQUESTS = 100
+_QUESTIONS = 20
 _NODES_MAX = 4
 _MODELS = {key_of(model): model for model in (FIRST, SMALL)}
 
 
-class TableWorld(SwitchWorld):
-    """A mesh whose nodes open and close their models. It implements `meshmoe.lab.sim.table.node.World`."""
+class _World(SwitchWorld):
+    """A mesh whose nodes keep their shared model in use. It implements `meshmoe.lab.sim.table.node.World`."""
 
-    def __init__(self, seed: int, table: type[ModelTable]) -> None:
+    may_sleep = False
+
+    def __init__(self, seed: int, table: type[ModelTable], machine: type[SwitchMachine], nodes: int = 0) -> None:
         self.table = table
         self.is_calm = False
         self.is_slow = False
         self.hosts: dict[NodeId, TableNode] = {}
         self.deleted: set[tuple[NodeId, ModelKey]] = set()
         self.clients: set[Client] = set()
-        super().__init__(seed, nodes=1 + seed % _NODES_MAX)
+        super().__init__(seed, machine, nodes)
+
+    def new_node(self, name: NodeId) -> SwitchNode:
+        """Start a process of a node."""
+        self.hosts[name] = TableNode(self, self, name)
+        return self.hosts[name]
+
+    def may_refuse(self, client: Client, model: ModelKey) -> bool:
+        """Judge no request."""
+        return True
+
+    def remove(self, name: NodeId) -> None:
+        """End a node for good."""
+        self.nodes.pop(name).process.end()
+        del self.hosts[name]
+
+
+class TableWorld(_World):
+    """A mesh whose nodes open and close their models for clients."""
+
+    may_sleep = True
+
+    def __init__(self, seed: int, table: type[ModelTable]) -> None:
+        self._crashed: set[tuple[NodeId, ModelKey]] = set()
+        super().__init__(seed, table, SwitchMachine, nodes=1 + seed % _NODES_MAX)
 
     def equip(self, names: Sequence[NodeId]) -> None:
         """Give the nodes enough capacity together, and each only its share of the experts."""
@@ -51,11 +91,6 @@ class TableWorld(SwitchWorld):
             self.capacities = {name: self.rng.choice((40, 70, 130)) for name in names}
         for name in names:
             self.disks[name] = Disk(weights={FIRST.digest: set(share_of(name, self.capacities, FIRST))})
-
-    def new_node(self, name: NodeId) -> SwitchNode:
-        """Start a process of a node."""
-        self.hosts[name] = TableNode(self, self, name)
-        return self.hosts[name]
 
     def use(self, name: NodeId, model: ModelRef) -> None:
         """Share only models that load everywhere, so that the oracle knows the outcome of each turn."""
@@ -86,7 +121,7 @@ class TableWorld(SwitchWorld):
         running = [node for node in self.hosts.values() if node.process.alive]
         for node in self._staying():
             refusal = node.refusal()
-            if isinstance(refusal, NotReadyError) and node.table.mesh.is_loading:
+            if isinstance(refusal, NotReadyError) and node.table.shared.mesh.is_loading:
                 continue
             if (refusal is None) != self.can_serve(_MODELS[node.current], running):
                 raise InvariantError(f"{node.name} at {self.clock.now:.3f} s: the status is wrong: {refusal}")
@@ -113,8 +148,8 @@ class TableWorld(SwitchWorld):
         self.pass_time(30.0)
         for _ in range(5):
             self.pass_time(1.0)
-            states = {node.name: (node.table.sleep.stage, list(node.table.entries)) for node in self._staying()}
-            if any(state != ("asleep", []) for state in states.values()):
+            states = {node.name: (node.table.report.is_resting, list(node.table.entries)) for node in self._staying()}
+            if any(state != (True, []) for state in states.values()):
                 raise InvariantError(f"the idle mesh is not at rest: {states}")
 
     # -- clients -------------------------------------------------------------------------------------------------------
@@ -130,23 +165,31 @@ class TableWorld(SwitchWorld):
             self.pass_time(rng.choice((rng.expovariate(2), rng.expovariate(1), rng.uniform(3.0, 6.0))))
 
     def _act(self) -> None:
-        """Have a random node get a request, a burst of them, a `meshmoe stop` or a `meshmoe rm`."""
+        """Have a random node get a request, a burst of them, a `meshmoe stop`, a `meshmoe rm` or a crash."""
         rng = self.rng
         if not (nodes := self._staying()):
             return
         node = rng.choice(nodes)
         local = rng.choice(LOCAL_MODELS)
         model = rng.choice((None, None, local, local, rng.choice((None, *node.shared_models()))))
-        match rng.choices(("ask", "burst", "stop", "rm"), (20, 4, 3, 1))[0]:
+        match rng.choices(("ask", "burst", "stop", "rm", "crash"), (20, 4, 3, 1, 2))[0]:
             case "stop":
                 node.process.run(partial(node.tell, events.Stopped(model or node.current)))
             case "rm":
                 self.deleted.add((node.name, local))
-                node.process.run(partial(node.tell, events.Stopped(local)))
+                node.process.run(partial(node.tell, events.Stopped(local, Reason.FILES)))
+            case "crash":
+                node.process.run(partial(self._crash, node, model or node.current))
             case kind:
                 is_forwarded = model is local and len(nodes) > 1 and rng.random() < 0.5
                 for number in range(1 if kind == "ask" else 30):
                     self.clock.after(number * STEP_S, partial(self.ask, node, model, is_forwarded=is_forwarded))
+
+    def _crash(self, node: TableNode, model: ModelKey) -> None:
+        """Have a computation fail. The same one fails only once, because the table then pauses before the next load."""
+        is_settled = all(one.loaded for one in self._staying()) or isinstance(model, LocalModel)
+        if is_settled and (node.name, model) not in self._crashed and node.crash(model):
+            self._crashed.add((node.name, model))
 
     def ask(
         self, node: TableNode, model: ModelKey | None, *, is_forwarded: bool = False, keep_alive_s: float | None = None
@@ -179,6 +222,47 @@ class TableWorld(SwitchWorld):
             self.pass_time(rng.expovariate(3))
         self.finish_requests()
 
+    def answer(self, node: TableNode, model: ModelKey, keep_alive_s: float | None = None) -> Client:
+        """Send a short request, and run until it has ended."""
+        client = Client(node.name, model, self.clock.now, keep_alive_s=keep_alive_s, takes_s=0.1)
+        self.clients.add(client)
+        node.process.run(partial(node.ask, client))
+        while self.clients:
+            self.pass_time(STEP_S / 2)
+        self.pass_time(STEP_S / 2)
+        return client
+
+    def search_documents(self) -> None:
+        """Ask an embedder, a reranker and the shared model in turn, none of which may be loaded a second time."""
+        node = self.rng.choice(self._staying())
+        models: list[ModelKey] = [*SEARCH_MODELS, node.current]
+        self.rng.shuffle(models)
+        before = node.loads.copy()
+        for _ in range(_QUESTIONS):
+            for model in models:
+                self.answer(node, model, keep_alive_s=20.0)
+        if any(count > 1 for count in (node.loads - before).values()):
+            raise InvariantError(f"a document search loads its models again: {node.loads - before}")
+
+    def check_context(self) -> None:
+        """Change something while the mesh sleeps, and compare the context in a status with what a request gets."""
+        node = self.rng.choice(self._staying())
+        self.answer(node, node.current)
+        self.require_rest()
+        other = self.rng.choice(self._staying())
+        match self.rng.choice(("nothing", "embedder", "restart")):
+            case "embedder":
+                for model in SEARCH_MODELS:
+                    self.answer(other, model, keep_alive_s=20.0)
+                self.pass_time(5.0)
+            case "restart":
+                self.restart_one()
+        node = self.hosts[node.name]
+        claimed = node.claimed_context()
+        if claimed > (context := self.answer(node, node.current).context) > 0:
+            raise InvariantError(f"the status claims a context of {claimed}, and a request gets {context}")
+        self.stages["context known" if claimed else "context unknown"] += 1
+
     def keep_alive_for_ever(self) -> None:
         """Ask for one shared model with an endless keep-alive time, and then for the other, which must not get it."""
         node = self._staying()[0]
@@ -206,7 +290,7 @@ class TableWorld(SwitchWorld):
         """Run ``meshmoe model use`` for the model whose turn it is not, while a request is waiting for that."""
         node = self.rng.choice(self._staying())
         model = SMALL if node.current == key_of(FIRST) else FIRST
-        if not node.table.mesh.is_switching:
+        if not node.table.shared.mesh.is_switching:
             self.use(node.name, model)
             self.ask(node, key_of(model) if key_of(model) in node.shared_models() else None)
 
@@ -235,10 +319,15 @@ class TableWorld(SwitchWorld):
         node.process.run(node.leave)
         self.stages["left"] += 1
 
-    def remove(self, name: NodeId) -> None:
-        """End a node for good."""
-        self.nodes.pop(name).process.end()
-        del self.hosts[name]
+    def restart_one(self) -> None:
+        """Restart a node's process, and wait until the others have noticed."""
+        node = self.rng.choice(self._staying())
+        self.is_calm = False
+        node.process.end()
+        self.clock.after(1.0, partial(self.restart, node.name))
+        self.pass_time(_DETECTION_S)
+        self.is_calm = True
+        self.stages["restarted"] += 1
 
     def damage(self) -> None:
         """Switch a node off for good, or have it come back without some experts."""
@@ -276,7 +365,7 @@ class TableWorld(SwitchWorld):
 
 
 def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[str]:
-    """Run one seed, and count what has happened, such as ``served``, ``refused``, ``turn`` and ``asleep``.
+    """Run one seed, and count what has happened, such as ``served``, ``refused``, ``turn`` and ``crashed``.
 
     Tests pass a faulty ``table`` to see it caught.
 
@@ -291,10 +380,36 @@ def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[s
     world.race_with_sleep()
     world.keep_alive_for_ever()
     world.require_rest()
+    world.search_documents()
+    world.check_context()
     if world.rng.random() < 0.5:
         world.wake_and_settle()
     world.damage()
     world.run_with_clients(_DAMAGED_S)
     world.finish_requests()
     world.require_rest()
+    return world.stages
+
+
+def run_switch_seed(
+    seed: int, machine: type[SwitchMachine] = SwitchMachine, table: type[ModelTable] = ModelTable
+) -> Counter[str]:
+    """Have users switch among good and bad models during faults. Returns how often a ledger entered each stage.
+
+    Raises:
+        InvariantError: One of the properties in the package's docstring does not hold.
+    """
+    world = _World(seed, table, machine)
+    world.settle()
+    until_s = world.clock.now + _FAULTS_S
+    while world.clock.now < until_s:
+        world.inject_fault()
+        world.clock.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
+    world.heal()
+    before = world.settle().model or FIRST
+    model = world.rng.choice((FIRST, SMALL, LARGE, HUGE, BROKEN))
+    world.use(world.rng.choice(sorted(world.nodes)), model)
+    after = world.settle().model or FIRST
+    if after != (before if model in (HUGE, BROKEN) else model):
+        raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
     return world.stages

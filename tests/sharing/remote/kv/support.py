@@ -14,7 +14,7 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, Generation
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models import tiny
-from tests.node.support import SEEDED, open_test_mesh, written_alone
+from tests.node.support import SEEDED, generating, open_test_mesh, written_alone
 from tests.sharing.remote.pipelines import run_pipelines
 
 SHORT = tuple(random.Random(4).choices(range(3, 200), k=300))
@@ -82,7 +82,7 @@ async def ask(node, prompt, sampling=SEEDED, meanwhile=None):
     request = (
         prompt if isinstance(prompt, GenerationRequest) else GenerationRequest(prompt_ids=prompt, sampling=sampling)
     )
-    async with node.generate(request) as events:
+    async with generating(node, request) as events:
         async for event in events:
             if isinstance(event, FinishEvent):
                 answer.stats = event.stats

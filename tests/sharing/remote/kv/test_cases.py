@@ -182,7 +182,9 @@ def test_a_prefix_with_an_image_is_shared_only_with_the_same_image(tmp_path):
     async def with_image(node, seed):
         noise(seed, 200, 150).save(file := io.BytesIO(), "PNG")
         request = GenerationRequest(prompt_ids=ids, sampling=SEEDED)
-        return await ask(node, node.vision.place(request, [await node.vision.look(file.getvalue())]))
+        return await ask(
+            node, node.shared.loaded().vision.place(request, [await node.shared.loaded().vision.look(file.getvalue())])
+        )
 
     async def case(mesh, a, b):
         first, other, same = await with_image(a, 1), await with_image(b, 2), await with_image(b, 1)

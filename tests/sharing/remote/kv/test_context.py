@@ -52,9 +52,9 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
     monkeypatch.setattr("meshmoe.engine.scheduler.kv_transfers._ROOM_WAIT_S", 0.0)
 
     async def case(mesh, a, b):
-        alone = a.context_tokens
+        alone = a.shared.loaded().context_tokens
         await divide(a, b)
-        assert a.context_tokens >= 2 * alone > len(LONG) > alone
+        assert a.shared.loaded().context_tokens >= 2 * alone > len(LONG) > alone
         assert (await ask(a, LONG)).tokens == await expected(four_layers, LONG)
         await until(lambda: a.worker.engine.backend.tokens_max_before > alone)
 
@@ -77,7 +77,7 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
         assert a.status().model.context_tokens == alone
 
         monkeypatch.setattr("meshmoe.sharing.drivers.context._SHRUNK_S", 0.0)
-        await until(lambda: a.context_tokens == alone)
+        await until(lambda: a.shared.loaded().context_tokens == alone)
         with pytest.raises(RequestError, match="shorten the prompt"):
             await ask(a, LONG)
 

@@ -1,17 +1,11 @@
-"""Simulates model switches: the real switching, membership and gossip machines, with crashes and partitions.
+"""The network and the switches of the table's simulator: the real switching, membership and gossip machines.
 
-Models are represented by their sizes, requests by their durations, and loading by a delay. The nodes follow
-`meshmoe.node.following`. `run_switch_seed` checks these properties:
-
-- A switch is decided only when nodes with enough memory are ready, and have every expert on their disks.
-- Unless the drain times out, no model closes under a request of its own node, and no request begins on a drained node.
-- A node's ledger never goes back within a process.
-- After the faults end, all nodes serve one model, which is the ledger's, and no switch is left in progress.
-- A last switch that is possible then succeeds, and one that is not leaves the model as it was.
+Models are represented by their sizes. `meshmoe.lab.sim.table.node` adds the table, which loads and drains them.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -27,20 +21,19 @@ from meshmoe.core.virtual_clock import Clock
 from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.parts import MeshPart, Surroundings
 from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
-from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, NodeInfo, pack_bitmap
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, pack_bitmap
 from meshmoe.mesh.gossip.roster import switch_reports
 from meshmoe.mesh.membership.events import Learned, Received
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import Ledger, ModelRef, Preparation, Switch
 
-_CONFIG = SwitchConfig(refuse_s=3.0, revert_s=8.0, stall_s=25.0, drain_s=15.0)
+_CONFIG = SwitchConfig(refuse_s=3.0, revert_s=8.0, stall_s=25.0)
 """Shorter limits than the real ones, so that a seed reaches them."""
 
 EXPERTS = 12
 STEP_S = 0.5
 _GREET_S = 4.0
-_FAULTS_S = 40.0
 _SETTLE_S = 150.0
 
 
@@ -50,11 +43,11 @@ def _model(name: str, expert_bytes: int) -> ModelRef:
 
 FIRST = _model("a first", 10)
 SMALL = _model("b small", 5)
-_LARGE = _model("c large", 14)
-_HUGE = _model("d huge", 1000)
-_BROKEN = _model("e broken", 5)
-_FLAKY = _model("f flaky", 5)
-"""`_HUGE` fits no mesh. The others pass the trial. Then no node can load `_BROKEN`, and the first cannot load `_FLAKY`
+LARGE = _model("c large", 14)
+HUGE = _model("d huge", 1000)
+BROKEN = _model("e broken", 5)
+FLAKY = _model("f flaky", 5)
+"""`HUGE` fits no mesh. The others pass the trial. Then no node can load `BROKEN`, and the first cannot load `FLAKY`
 until it is held, so that reverting races with holding."""
 
 
@@ -66,7 +59,7 @@ class Disk:
     weights: dict[str, set[int]] = field(default_factory=dict)
 
 
-class SwitchWorld:
+class SwitchWorld(ABC):
     """The nodes by name, and their network."""
 
     def __init__(self, seed: int, machine: type[SwitchMachine] = SwitchMachine, nodes: int = 0) -> None:
@@ -92,9 +85,9 @@ class SwitchWorld:
             self.capacities[name] = self.rng.choice((70, 100, 200))
             self.disks[name] = Disk(weights={FIRST.digest: set(range(EXPERTS))})
 
+    @abstractmethod
     def new_node(self, name: NodeId) -> SwitchNode:
         """Start a process of a node."""
-        return SwitchNode(self, name)
 
     def send(self, sender: NodeId, peer: NodeId, handle: Callable[[SwitchNode], None]) -> None:
         """Deliver to whichever process runs under the peer's name on arrival."""
@@ -117,7 +110,7 @@ class SwitchWorld:
         name = self.rng.choice(sorted(self.nodes))
         match rng.choices(("use", "crash", "pause", "split", "weather"), (4, 3, 1, 2, 1))[0]:
             case "use":
-                self.use(name, rng.choice((FIRST, SMALL, SMALL, _LARGE, _LARGE, _HUGE, _BROKEN, _FLAKY)))
+                self.use(name, rng.choice((FIRST, SMALL, SMALL, LARGE, LARGE, HUGE, BROKEN, FLAKY)))
             case "crash":
                 self.nodes[name].process.end()
                 self.clock.after(rng.expovariate(1 / 8), lambda: self.restart(name))
@@ -154,7 +147,7 @@ class SwitchWorld:
         raise InvariantError(f"the mesh has not settled on one model: {states}")
 
 
-class SwitchNode:
+class SwitchNode(ABC):
     """One process of a node."""
 
     def __init__(self, world: SwitchWorld, name: NodeId) -> None:
@@ -176,7 +169,9 @@ class SwitchNode:
 
     def serves(self, model: ModelRef) -> bool:
         """Return whether this node serves a model together with all other nodes."""
-        is_up = self.process.alive and self.loaded and self._accepting and self.model.digest == model.digest
+        is_up = (
+            self.process.alive and self.loaded and not self.machine.is_outdated and self.model.digest == model.digest
+        )
         return is_up and len(self._serving()) == len(self.world.nodes)
 
     def use(self, model: ModelRef) -> None:
@@ -202,9 +197,6 @@ class SwitchNode:
         self._term.end()
         self._term = Process(world.clock, world.rng, 1.0)
         self.model = self.machine.ledger.model or FIRST
-        self._requests = 0
-        self._accepting = True
-        self._drain_s = 0.0
         self._proposal: Switch | None = None
         self._share: tuple[int, ...] | None = None
         self.loaded = False
@@ -219,25 +211,21 @@ class SwitchNode:
         term = self._term
         self.process.after(delay_s, lambda: call() if term.alive else None)
 
+    @abstractmethod
     def _load(self) -> None:
-        digest = self.model.digest
-        loading = self.machine.ledger.loading
-        fails = self.model == _BROKEN or (self.model == _FLAKY and self.name == "n0")
-        if digest not in self.disk.weights:
-            if any(digest in self.world.disks[node].weights for node in self._serving()):
-                self.disk.weights[digest] = set()
-            self._later(1.0, self._load)
-        elif fails and loading is not None and loading.model == self.model:
-            self.feed(protocol.Failed(loading.id, "it cannot be loaded"))
-            self._later(2.0, self._load)
-        else:
-            self.loaded = True
-            self._announce()
+        """Get the trunk of `model`, and leave it to the table."""
 
+    @abstractmethod
     def _announce(self) -> None:
-        assert self._mesh is not None
-        here = self.world.endpoints[self.name]
-        self._mesh.publish(NodeInfo("serving" if self.loaded else "starting", here, "sim", self.model.digest))
+        """Publish the node's state."""
+
+    @abstractmethod
+    def _update(self) -> None:
+        """Tell the table what the node knows about its mesh."""
+
+    @abstractmethod
+    def _coverage(self) -> protocol.Coverage:
+        """Place the experts, and say how many of them the mesh holds."""
 
     def _serving(self) -> list[NodeId]:
         assert self._mesh is not None
@@ -247,33 +235,10 @@ class SwitchNode:
         ]
 
     def _step(self) -> None:
-        """Start a request now and then, prepare a little, and report as the driver's polling does."""
+        """Prepare a little, and move some weights."""
         self._later(STEP_S, self._step)
-        self._begin_request()
-        if not self._accepting and not self._requests:
-            self.feed(protocol.Drained())
         self._prepare()
         self.feed(self._coverage())
-
-    def _coverage(self) -> protocol.Coverage:
-        serving = self._serving()
-        world = self.world
-        stored = set[int]().union(*(world.disks[node].weights[self.model.digest] for node in serving))
-        fits = sum(world.capacities[node] for node in serving) >= self.model.expert_bytes_total
-        complete = self.loaded and fits and len(stored) == EXPERTS
-        if complete:
-            self.disk.weights[self.model.digest] |= stored
-        obstacle = "too few nodes" if self.loaded and not complete else ""
-        return protocol.Coverage(self.loaded, complete, obstacle)
-
-    def _begin_request(self) -> None:
-        if self.loaded and self._accepting and self.world.rng.random() < 0.3:
-            self._require(not self.machine.report.drained, "a request begins on a drained node")
-            self._requests += 1
-            self._later(self.world.rng.expovariate(1 / 2), self._request_ended)
-
-    def _request_ended(self) -> None:
-        self._requests -= 1
 
     def _prepare(self) -> None:
         if self._proposal is None:
@@ -317,22 +282,12 @@ class SwitchNode:
                     self._share = None
                 case protocol.Fetch(experts):
                     self._share = experts
-                case protocol.Admit(requests):
-                    self._accepting = requests
-                    self._drain_s = self.process.now_s
-                case protocol.ChangeModel():
-                    timed_out = self.process.now_s >= self._drain_s + _CONFIG.drain_s
-                    self._require(timed_out or not self._requests, "a model closes under a request of its node")
-                    self._later(0.0, self._drop_model)
         self._alarm.set()
+        if any(isinstance(effect, protocol.Share) for effect in effects):
+            self._update()
 
     def _save(self) -> None:
         self.disk.ledger = self.machine.ledger
-
-    def _drop_model(self) -> None:
-        self.loaded = False
-        self._announce()
-        self._later(0.3, self._take_model)
 
     def _check_ledger(self, *, is_own: bool) -> None:
         before = self._ledger
@@ -342,7 +297,7 @@ class SwitchNode:
         self._ledger = ledger
         self._require(ledger.merged(before) == ledger, "the ledger has gone back")
         assert ledger.latest is not None
-        self.world.stages[ledger.latest.stage] += 1
+        self.world.stages[ledger.stage_of(ledger.latest)] += 1
         if is_own and ledger.loading is not None and ledger.loading != before.loading:
             model = ledger.loading.model
             world = self.world
@@ -368,6 +323,7 @@ class SwitchNode:
         for view in views:
             if view.ledger is not None:
                 self.feed(protocol.LedgerReceived(view.ledger))
+        self._update()
 
     def _greet(self) -> None:
         """Send a hello to every member that is not present."""
@@ -409,29 +365,7 @@ class SwitchNode:
         elif not self.process.paused:
             self.world.send(name, peer, arrive)
 
-    def _ignore(self, *_: object) -> None:
+    def _ignore(self, *_: object) -> None:  # noqa: B027
         """Connections, and the news for the custody checker, play no part here."""
 
     connect = disconnect = heard = farewell_said = yields = _ignore
-
-
-def run_switch_seed(seed: int, machine: type[SwitchMachine] = SwitchMachine) -> Counter[str]:
-    """Run one seed, and return how often a node's ledger entered each stage.
-
-    Raises:
-        InvariantError: One of the properties in the module's docstring does not hold.
-    """
-    world = SwitchWorld(seed, machine)
-    world.settle()
-    until_s = world.clock.now + _FAULTS_S
-    while world.clock.now < until_s:
-        world.inject_fault()
-        world.clock.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
-    world.heal()
-    before = world.settle().model or FIRST
-    model = world.rng.choice((FIRST, SMALL, _LARGE, _HUGE, _BROKEN))
-    world.use(world.rng.choice(sorted(world.nodes)), model)
-    after = world.settle().model or FIRST
-    if after != (before if model in (_HUGE, _BROKEN) else model):
-        raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
-    return world.stages
