@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
+from functools import cache
 from itertools import batched, cycle, islice
 
 import trio
@@ -170,7 +171,8 @@ class FileChecks:
             if listed_ns != self._listed_ns:
                 self._listed_ns = listed_ns
                 store.forget_missing()
-        modified = [expert for expert in experts if (file := self._file_of(expert)) and file.is_modified()]
+        is_modified = cache(MappedFile.is_modified)  # Small experts share files.
+        modified = [expert for expert in experts if (file := self._file_of(expert)) and is_modified(file)]
         return modified, [file for file in trunk_files if file.is_modified()]
 
     async def _follow_store(self) -> None:
