@@ -199,6 +199,10 @@ class PackedFiles:
             self._other_parts = parts
         return found
 
+    def forget_parts(self) -> None:
+        """Discard the sets that `load_part` has kept, so that its next call verifies their file again."""
+        self._other_parts = {}
+
     def find(self, name: str) -> Mapping[str, Matrix] | None:
         """Verify and map the matrices of a file. Returns None if it is missing or damaged. Safe on any thread."""
         self._loaded.add(name)
@@ -233,7 +237,7 @@ class PackedFiles:
 
     def unmap(self) -> None:
         """Unmap all files that this object has mapped. Nothing may compute with their matrices afterwards."""
-        self._other_parts = {}
+        self.forget_parts()
         with self._mapped_lock:
             for file in list(self._mapped):
                 file.close()
@@ -306,7 +310,7 @@ class PackedFiles:
     def close(self) -> None:
         """Release the directory's lock."""
         self._ahead.clear()
-        self._other_parts = {}
+        self.forget_parts()
         self._lock = None
 
     def is_shared(self) -> bool:

@@ -331,6 +331,11 @@ class MappedFile:
         self._mapping = mapping
         self._checksum = checksum
 
+    @property
+    def identity(self) -> tuple[Path, int]:
+        """What all mappings of one file have in common, and a later file at its path does not."""
+        return self.path, self._status.st_ino
+
     def close(self) -> None:
         """Unmap the file. Nothing may compute with its matrices afterwards."""
         with suppress(BufferError):  # A thread is touching its pages, and the last reference unmaps it.

@@ -190,6 +190,11 @@ class ExpertStore:
         """Why a unit's file cannot be read; empty as a rule."""
         return ""
 
+    def forget_verified(self) -> None:
+        """Have `map` verify a shared file again, even if it has just done so for a neighbor."""
+        if self._cache is not None:
+            self._cache.forget_parts()
+
     def verify(self, unit: UnitName) -> None:
         """Read a received unit again. If it is damaged, log that and count it as missing."""
 

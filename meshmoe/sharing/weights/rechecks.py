@@ -117,6 +117,12 @@ class FileChecks:
         weights = self._pool.get(expert)
         return None if weights is None else MappedFile.of(weights.up)
 
+    def _computed_from(self, files: Iterable[MappedFile]) -> dict[ExpertId, MappedFile]:
+        """Return the resident experts in some files. Small ones share a file, which may be mapped several times."""
+        identities = {file.identity for file in files}
+        mapped = {expert: self._file_of(expert) for expert in self._pool.weights()}
+        return {expert: file for expert, file in mapped.items() if file is not None and file.identity in identities}
+
     async def _check(self, experts: Iterable[ExpertId]) -> None:
         """Verify the files that some experts are computed from, if there are any, and those they were received in."""
         files = {expert: self._file_of(expert) for expert in experts}
@@ -129,11 +135,12 @@ class FileChecks:
                 self._files.verify(UnitName.of_expert(expert))
 
         broken = await trio.to_thread.run_sync(find_broken)
-        suspects = self._pool.weights() if broken else {}  # Small experts share files.
-        damaged = {expert: file for expert in suspects if (file := self._file_of(expert)) and file in broken}
+        damaged = self._computed_from(broken) if broken else {}
         async with self._guard.repairing() if damaged else nullcontext():
-            for file in set(damaged.values()):
-                logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", file.path)
+            for path in {file.path for file in damaged.values()}:
+                logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", path)
+            if broken:
+                self._files.forget_verified()
             for expert in damaged:
                 self._on_damage(expert)
             await trio.to_thread.run_sync(verify_received)

@@ -6,13 +6,20 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store import incoming
+from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.native import packed_cache, packed_files
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.sharing.weights import rechecks
 from tests.model.store.stores import map_small_experts, small_gguf
@@ -105,6 +112,30 @@ def test_a_node_that_is_never_idle_replaces_deleted_experts(tmp_path, monkeypatc
             return [await written(b, PROMPT, GREEDY)]
 
     assert trio.run(live) == trio.run(written_alone, model, [PROMPT], [GREEDY])
+
+
+def test_damage_to_a_shared_file_is_repaired_in_all_of_its_mappings(tmp_path, monkeypatch):
+    monkeypatch.setattr(packed_files, "_EXPERTS_BYTES_MIN", 1 << 20)
+    monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 0)
+    source = Checkpoint.open(small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1, experts=24))
+    model = load_model(source, files=partial(packed_files.PackedFiles, tmp_path / "packed", "m", "0" * 40))
+    first, elsewhere, neighbor = (model.experts[index] for index in (0, 20, 1))
+    pool = ExpertPool(sys.maxsize)
+    for expert in (first, elsewhere, neighbor):
+        pool.add(expert, model.load_expert(source, expert))
+
+    def files():
+        return [MappedFile.of(pool.get(expert).up) for expert in (first, neighbor)]
+
+    def reload(expert):
+        pool.replace(expert, model.load_expert(source, expert))
+
+    assert len(set(files())) == 2
+    flip_silently(files()[0].path)
+    store = open_expert_store(source, model.files)
+    checks = rechecks.FileChecks(store, pool, None, Mock(), Mock(repairing=nullcontext), reload, Mock())
+    trio.run(checks._check, [first])
+    assert [file.is_intact() for file in files()] == [True, True]
 
 
 TRUNCATE = """
