@@ -119,7 +119,7 @@ FAULTS = {
     FailsRequestsWhileLoading: (1, "is refused"),
     PassesAKeepAliveOn: (1, "is not at rest"),
     IsAlwaysReadyWhileAsleep: (1, "the status is wrong"),
-    LoadsOneAtATime: (1, "is not served"),
+    LoadsOneAtATime: (1, "is not served|loading made no progress"),
     IgnoresLoadingModels: (3, "too much memory"),
     ForgetsWaitingRequests: (1, "is not served|has not settled"),
 }
