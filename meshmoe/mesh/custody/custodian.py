@@ -99,13 +99,11 @@ class Custodian:
             for slot, filled in enumerate(context.survey.filled)
         )
         self._misplaced_since_s.follow(misplaced_first | misplaced_second, context.now)
-        # While requests wait for orphans, the nodes that should take those must get rid of other claims at once.
-        is_urgent = bool(context.survey.abandoned - context.survey.held - context.book.resident)
         due = union(
             experts
             for since_s, misplaced in self._misplaced_since_s.groups()
             for count, experts in self._takeovers.split(misplaced, 0)
-            if (is_urgent and not count) or context.has_come(since_s + context.config.succeed_after_s * 2**count)
+            if context.has_come(since_s + context.config.succeed_after_s * 2**count)
         )
         # Where both custodians are misplaced, the second guardian leaves the first slot to the first.
         second_heir = union(plan.first.get(node, NO_EXPERTS) - peer.claimed for node, peer in staying.items())

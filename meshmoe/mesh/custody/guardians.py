@@ -74,8 +74,7 @@ def planned_slots(
     rendezvous hashing within byte budgets assigns guardians to unplanned experts, and second guardians in the memory
     that plans leave. If all slots of every expert fit, planned copies beyond the slots get what is left. If not, some
     crash loses copies anyway, so planned copies get their memory before second guardians, which would otherwise keep
-    them out forever. But planned copies give way to experts that would have no guardian at all, as after a crash, so
-    that a repair waits for no new plan.
+    them out forever.
 
     Every node that cannot hold all experts keeps `exchange_bytes` free, as long as every expert has a guardian
     without that space.
@@ -91,28 +90,6 @@ def planned_slots(
         for node, capacity in capacity_bytes.items()
     }
     planned = {node: experts & sizes.experts for node, experts in planned.items() if node in capacity_bytes}
-    plan = _assign(sizes, capacity_bytes, spare_bytes, slots, planned)
-    if plan.doubled and plan.covered[0] != sizes.experts:
-        once = _assign(sizes, capacity_bytes, spare_bytes, 1, _planned_guardians(planned, 1).first)
-        kept = {}
-        for node, capacity in capacity_bytes.items():
-            free_bytes = capacity - spare_bytes[node] - sizes.bytes_of(once.of(node))
-            kept[node] = once.of(node) | sizes.fitting(planned.get(node, NO_EXPERTS) - once.of(node), free_bytes)
-        plan = _assign(sizes, capacity_bytes, spare_bytes, slots, kept)
-    # A remainder smaller than an expert is unusable, so total bytes alone do not show that everything fits.
-    unguarded_bytes = sizes.bytes_of(sizes.experts - plan.covered[0])
-    plan.missing_bytes = max(unguarded_bytes, sizes.total_bytes - sum(capacity_bytes.values()), 0)
-    return plan
-
-
-def _assign(
-    sizes: ExpertSizes,
-    capacity_bytes: Mapping[NodeId, int],
-    spare_bytes: Mapping[NodeId, int],
-    slots: int,
-    planned: Mapping[NodeId, ExpertSet],
-) -> SlotPlan:
-    """Make the planned holders guardians, and fill the memory that they leave. See `planned_slots`."""
     plan = _planned_guardians(planned, slots)
     free_bytes = {
         node: capacity - spare_bytes[node] - sizes.bytes_of(plan.of(node)) for node, capacity in capacity_bytes.items()
@@ -129,6 +106,9 @@ def _assign(
             free_bytes = {node: free - further_bytes.get(node, 0) for node, free in first_free_bytes.items()}
             _fill(plan, 1, preferences, free_bytes)
     _fill(plan, 0, preferences, {node: free + spare_bytes[node] for node, free in free_bytes.items()})
+    # A remainder smaller than an expert is unusable, so total bytes alone do not show that everything fits.
+    unguarded_bytes = sizes.bytes_of(sizes.experts - plan.covered[0])
+    plan.missing_bytes = max(unguarded_bytes, sizes.total_bytes - sum(capacity_bytes.values()), 0)
     return plan
 
 

@@ -126,14 +126,6 @@ def test_where_every_expert_can_have_all_slots_they_go_before_further_copies():
     assert [len(named) for named in plan.values()] == [2] * 4
 
 
-def test_planned_second_copies_give_way_to_the_experts_of_a_node_that_is_gone():
-    holders = {E0: (A, B), E1: (A, B), E2: (C,), E3: (C,)}
-    plan = guardians(experts(4), {A: 3 * SIZE, B: 3 * SIZE}, 2, holders)
-    assert plan.keys() == holders.keys()
-    plan = guardians(experts(4), {A: 2 * SIZE, B: 2 * SIZE}, 2, holders)
-    assert plan.keys() == holders.keys()
-
-
 def test_planned_holders_that_are_gone_are_replaced():
     plan = guardians(experts(2), {A: 3 * SIZE, B: 3 * SIZE}, 1, {E0: (C,), E1: (C, B)})
     assert plan[E1] == (B,) and plan[E0][0] in (A, B)
@@ -153,16 +145,13 @@ def test_guardians_are_distinct_and_fit(slots, data):
             room[node] -= SIZE
         agreed[expert] = tuple(holders)
     plan = guardians(experts(count), capacities, slots, agreed)
-    assert all(len(set(named)) == len(named) <= slots for named in plan.values())
-    assert all(sum(node in named for named in plan.values()) * SIZE <= capacities[node] for node in nodes)
-    if slots > 1 and sum(capacities.values()) // SIZE >= count:
-        assert set(plan) == set(experts(count))
-    if sum(not holders for holders in agreed.values()) * SIZE > sum(room.values()):
-        return  # Planned copies give way.
     for expert, named in plan.items():
+        assert len(set(named)) == len(named) <= slots
         assert set(named[: len(agreed[expert])]) <= set(agreed[expert])
         assert len(named) >= min(slots, len(agreed[expert]))
     for node in nodes:
+        held = sum(node in named for named in plan.values())
+        assert held * SIZE <= capacities[node]
         second = sum(node in named[1:] and node not in agreed[expert] for expert, named in plan.items())
         safe = all(len(plan.get(expert, ())) == slots for expert in experts(count))
         assert (
