@@ -705,14 +705,16 @@ class SwitchDriver:
             everyone = self.machine.preparations()
             reported = {node: one for node, one in everyone.items() if one is not None}
             status.is_download = switch.is_download
-            status.done_bytes = sum(one.done_bytes for one in reported.values())
-            status.total_bytes = sum(one.total_bytes for one in reported.values())
-            status.progress = mesh_progress(
-                {
-                    node: NodeProgress(one.total_bytes - one.done_bytes, one.bytes_per_s, one.done_bytes)
-                    for node, one in reported.items()
-                }
-            )
+            # A total that lacks some nodes would seem nearly done, and then jump.
+            if all(one is not None and (one.total_bytes or one.ready) for one in everyone.values()):
+                status.done_bytes = sum(one.done_bytes for one in reported.values())
+                status.total_bytes = sum(one.total_bytes for one in reported.values())
+                status.progress = mesh_progress(
+                    {
+                        node: NodeProgress(one.total_bytes - one.done_bytes, one.bytes_per_s, one.done_bytes)
+                        for node, one in reported.items()
+                    }
+                )
             status.waiting_for = [node for node, one in everyone.items() if one is None or not one.ready]
         return status
 
