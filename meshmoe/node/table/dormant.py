@@ -119,8 +119,8 @@ class DiskCheck:
         for name in self._needed:
             if _modified_ns(store.directory / name) is None:
                 return f"{store.directory / name} is missing"
-        stamp = _modified_ns(store.directory / "experts") or 0
-        if stamp != self._checked_stamp:
+        stamp = _modified_ns(store.directory / "experts")
+        if stamp is None or stamp != self._checked_stamp:  # It may have been filled and deleted since the last check.
             store.forget_missing()
             self._checked_stamp = stamp
         return ""
