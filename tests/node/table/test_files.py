@@ -92,7 +92,7 @@ async def until_unloaded(tmp_path, path, is_shared, **options):
         assert held(*places)
         await client.post("/api/generate", json={"model": path.name, "keep_alive": 0})
         await until(lambda: node.phase == "asleep" if is_shared else not node.models.table.machine.entries)
-        assert held(*places) == []
+        await until(lambda: not held(*places))  # Another thread may be reading a file for a moment.
 
 
 async def ask_about_an_image(client, name):
