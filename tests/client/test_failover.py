@@ -137,6 +137,7 @@ MOVES_ON = {
     "CheckpointError": True,
     "ConfigError": False,
     "ExpertUnavailableError": True,
+    "HubAccessError": True,
     "JoinError": True,
     "NoNodeError": True,
     "NotReadyError": True,

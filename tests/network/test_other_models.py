@@ -130,7 +130,7 @@ def test_a_node_of_another_release_is_refused_before_it_fetches_anything(
             a = await mesh.add("a", models[0], 1.0)
             b = await mesh.add("b", models[0], 1.0)
             await mesh.settle()
-            assert a.fingerprint.endswith(f"-arithmetic{compatibility.ARITHMETIC}")
+            assert a.shared.loaded().fingerprint.endswith(f"-arithmetic{compatibility.ARITHMETIC}")
             await mesh.remove(b)
             monkeypatch.setattr(compatibility, "ARITHMETIC", 99)
             monkeypatch.setattr(arrival, "model_of_mesh", None)

@@ -97,12 +97,12 @@ def test_experts_are_packed_and_mapped_once_while_the_engine_opens(tmp_path, mon
     has_ended = threading.Event()
     run = ExpertsAhead.run
     load = loaded_model.LoadedModel.load_expert
-    read = loaded_model.load_expert_matrices
+    pack = loaded_model.pack_experts
     open_backend = engine._open_backend
 
-    def counted_read(source, expert, *more):
-        packed.append(expert)
-        return read(source, expert, *more)
+    def counted_pack(source, dtype, rounded, experts, *more, **form):
+        packed.extend(experts)
+        return pack(source, dtype, rounded, experts, *more, **form)
 
     def counted_load(model, source, expert, **form):
         loads.append(expert)
@@ -116,7 +116,7 @@ def test_experts_are_packed_and_mapped_once_while_the_engine_opens(tmp_path, mon
         assert has_ended.wait(60)
         return open_backend(model, *more)
 
-    monkeypatch.setattr(loaded_model, "load_expert_matrices", counted_read)
+    monkeypatch.setattr(loaded_model, "pack_experts", counted_pack)
     monkeypatch.setattr(loaded_model.LoadedModel, "load_expert", counted_load)
     monkeypatch.setattr(ExpertsAhead, "run", run_and_tell)
     monkeypatch.setattr(engine, "_open_backend", open_after_all_loads)

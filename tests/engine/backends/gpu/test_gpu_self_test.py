@@ -135,10 +135,10 @@ def test_a_damaged_expert_does_not_keep_a_node_from_starting(checkpoint, short, 
     gpu = EmulatedGpu()
     model = load_model(checkpoint, device=gpu)
 
-    def damaged(*_):
+    def damaged(*_, **__):
         raise CheckpointError("the expert was damaged and is deleted")
 
-    monkeypatch.setattr("meshmoe.engine.loaded_model.load_expert_matrices", damaged)
+    monkeypatch.setattr("meshmoe.engine.loaded_model.pack_experts", damaged)
     shares = [self_test.GpuShare(gpu, range(len(model.native.layers)), 1 << 30)]
     assert self_test.verify(self_test.Subject(model.native, model.self_test_key, model.stand_in_pool, 1), shares) == ""
 
