@@ -99,6 +99,7 @@ async def pull(request: Request) -> ASGIApp:
 
         await _pull(request, wanted, note)
         return JsonResponse(_SUCCESS | warnings)
+    _require_free(request, wanted)  # Once the stream has begun, a refusal has no status.
     return _PullStream(request, wanted)
 
 
@@ -131,13 +132,18 @@ def _not_on_hub(name: str) -> RequestError:
     )
 
 
-async def _pull(request: Request, name: str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+def _require_free(request: Request, name: str) -> None:
     downloads: dict[str, str] = request.app.state.downloads
-    key = full_name(name).lower()
-    if key in downloads:
+    if full_name(name).lower() in downloads:
         raise RequestError(f"{name} is being downloaded already: wait for that pull to end", http_status=409)
     if len(downloads) >= _DOWNLOADS_MAX:
         raise OverloadedError(f"{_DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
+
+
+async def _pull(request: Request, name: str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+    _require_free(request, name)
+    downloads: dict[str, str] = request.app.state.downloads
+    key = full_name(name).lower()
     downloads[key] = name
     try:
         await while_wanted(request, partial(download, name, report, request.app.state.service.settings.socket_path))

@@ -101,7 +101,7 @@ def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(tab
 
     page = table.page
     busy = {"error": f"{SMALLEST.hub_name} is being downloaded already: wait for that pull to end"}
-    page.route("**/api/pull", lambda route: route.fulfill(json=busy))
+    page.route("**/api/pull", lambda route: route.fulfill(status=409, json=busy))
     page.get_by_role("link", name="Models").click()
     card(page, SMALLEST.name).get_by_role("button", name="Download", exact=True).click()
     expect(card(page, SMALLEST.name)).to_contain_text("Waiting for an earlier download")

@@ -63,6 +63,15 @@ def size_in(locator, pattern):
     return parse_memory_size(re.search(pattern, locator.text_content())[1])
 
 
+def card_named(page, part):
+    """Return the cards whose heading has this text. Another card may name a model as the reason why it was unloaded."""
+    return page.locator(".card", has=page.get_by_role("heading", name=part))
+
+
+def place_of(page, part):
+    return card_named(page, part).locator(".place")
+
+
 def test_a_pasted_address_is_downloaded_and_its_sizes_and_requests_are_the_real_ones(opened, laptop):
     laptop.machine.type("meshmoe join --no-model --packed-copy on")
     page = models_page(opened, laptop.machine)
@@ -90,7 +99,7 @@ def test_a_pasted_address_is_downloaded_and_its_sizes_and_requests_are_the_real_
         assert time.monotonic() < deadline_s
         page.wait_for_timeout(100)
     press(page, NAME, "Unload")
-    expect(card(page, NAME).locator(".place")).to_have_text("On this machine")
+    expect(card(page, NAME).locator(".place")).to_contain_text("On this machine · unloaded because it was stopped")
     page.reload()
     shown = size_in(card(page, NAME).locator(".muted"), r"([\d.]+ \w+) on this disk")
     assert shown == pytest.approx(downloaded + packed_bytes(laptop.machine), rel=0.05)
@@ -115,14 +124,14 @@ def test_the_model_that_a_node_began_with_can_be_deleted_after_a_switch(opened, 
     page.get_by_label("Any other model").fill("https://huggingface.co/Org/First")
     page.keyboard.press("Enter")
     expect(page.get_by_label("Any other model")).to_be_empty()
-    expect(page.locator(".card", has_text="First")).to_have_count(1)
+    expect(card_named(page, "First")).to_have_count(1)
     press(page, "Org/First", "Share")
-    expect(page.locator(".card", has_text="First").locator(".place")).to_have_text("Shared by the mesh · loaded")
+    expect(place_of(page, "First")).to_have_text("Shared by the mesh · loaded")
 
 
 def test_shared_models_have_one_card_while_they_wait_sleep_or_lack_a_machine(opened, laptop, tiny):
     def place(name):
-        return page.locator(".card", has_text=name).locator(".place")
+        return place_of(page, name)
 
     machine = laptop.machine
     machine.type(f"meshmoe pull {NAME}")
@@ -138,10 +147,10 @@ def test_shared_models_have_one_card_while_they_wait_sleep_or_lack_a_machine(ope
     for name in (NAME, "Org/Night"):
         press(page, name, "Share")
         expect(place(name[4:])).to_have_text("Shared by the mesh · loaded")
-        expect(page.locator(".card", has_text=name[4:]).get_by_role("button", name="Unload")).to_be_visible()
-    expect(place("Tiny")).to_have_text("Shared by the mesh · waiting for its turn")
+        expect(card_named(page, name[4:]).get_by_role("button", name="Unload")).to_be_visible()
+    expect(place("Tiny")).to_contain_text("Shared by the mesh · waiting for its turn")
     page.get_by_role("button", name="Unload").click()
-    expect(place("Night")).to_have_text("Shared by the mesh · asleep until a request needs it")
+    expect(place("Night")).to_contain_text("Shared by the mesh · asleep until a request needs it")
 
     page.get_by_role("link", name="Mesh", exact=True).click()
     expect(page.locator("#nodes td:nth-child(3)")).to_have_text([re.compile(r"[1-9]\d* on disk, in layers")] * 2)
@@ -151,10 +160,10 @@ def test_shared_models_have_one_card_while_they_wait_sleep_or_lack_a_machine(ope
     page.close()
 
     page = models_page(opened, desk)  # it lacks files that only the laptop has
-    expect(place("Tiny")).to_have_text("Shared by the mesh · waiting for its turn")
+    expect(place("Tiny")).to_contain_text("Shared by the mesh · waiting for its turn")
     machine.cut_power()
-    expect(place("Tiny")).to_have_text("Shared by the mesh · unavailable without laptop")
-    expect(place("Night")).to_have_text("Shared by the mesh · unavailable without laptop")
+    expect(place("Tiny")).to_contain_text("Shared by the mesh · unavailable without laptop")
+    expect(place("Night")).to_contain_text("Shared by the mesh · unavailable without laptop")
     page.get_by_role("link", name="Mesh", exact=True).click()
     expect(page.locator("#absent")).to_contain_text("laptop is absent: start laptop, with “meshmoe start” there.")
     opened.hosts.clear()

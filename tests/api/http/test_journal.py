@@ -35,7 +35,7 @@ ORIGIN = ResponseOrigin(bytes(16), 1_000_000_000)
 HI = [{"role": "user", "content": "Hi"}]
 FUNCTION = {"name": "f", "parameters": {"type": "object"}}
 TOOLS = [{"type": "function", "function": FUNCTION}]
-SENT_ONCE = r'"created_at":"[^"]*"|(?<="message":\{)"id":"msg_\w+"|"id":"[^\W_]{9}"'
+SENT_ONCE = r'"created_at":"[^"]*"|(?<="message":\{)"id":"msg_\w+"|"id":"[^\W_]{9}"|"total_duration":\d+'
 """The times and ids that no later event repeats, and that therefore need not follow from the origin."""
 ROUTES = {
     "/v1/completions": (completions, {"prompt": "Hi", "echo": True, "max_tokens": 99}),
