@@ -95,7 +95,7 @@ def actions(item):
 
 
 @pytest.mark.slow
-def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(table):
+def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(table, opened):
     def would_ask():
         return not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))")
 
@@ -111,6 +111,8 @@ def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(tab
     page.get_by_role("button", name="Pause").click()
     expect(card(page, SMALLEST.name)).to_contain_text("Paused")
     assert not would_ask()
+    page.close()
+    opened.problems[:] = [problem for problem in opened.problems if "409 (Conflict)" not in problem]
 
 
 @pytest.mark.slow
