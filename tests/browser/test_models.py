@@ -75,6 +75,7 @@ def table(url, opened, service, monkeypatch):
     monkeypatch.setattr(choices, "may_change_models", lambda _: True)
     monkeypatch.setattr(choices.ModelChoices, "listed", listed)
     monkeypatch.setattr(inventory, "directory_bytes", lambda *_: 1 << 20)
+    monkeypatch.setattr(inventory, "_folders", list)
     monkeypatch.setattr(inventory, "is_unfinished", lambda _: True)
     monkeypatch.setattr(ModelDirectory, "shareable", shareable)
     page = opened(url)

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from meshmoe.library import inventory
 from meshmoe.library.inventory import list_models
 from meshmoe.library.matching import Copy
 from meshmoe.status.schema import LocalModelStatus, SharedModelStatus
@@ -12,6 +13,12 @@ COPY = LocalModelStatus(name="acme/pumps", node="far", kind="generate", size_byt
 SHARED = SharedModelStatus(
     name="pumps", digest="1", size_bytes=90, is_current=False, is_default=False, aliases=[COPY.name]
 )
+
+
+@pytest.fixture(autouse=True)
+def _no_other_folders(monkeypatch):
+    """What other tests or the user have left in meshmoe's directories would get rows too."""
+    monkeypatch.setattr(inventory, "_folders", list)
 
 
 def download(directory, *, is_complete=True):
