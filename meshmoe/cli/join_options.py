@@ -213,13 +213,13 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="Scale images down to at most N tokens. More tokens keep finer detail, and take much longer to encode."
             "  [default: 1280, or the model's own limit if that is lower]",
         ),
-        click.option(
+        option(
             "--max-queue",
             "queue_max",
             type=click.IntRange(1, 4096),
             default=QUEUE_MAX,
             metavar="N",
-            help="How many generation requests may wait for their turn.",
+            help="How many generation requests may wait in the queue.",
         ),
         click.option(
             "--allow-pull",
@@ -255,7 +255,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="Reserve this much memory for local models, which this node runs alone beside the mesh's model, and "
             "never use more. `off` disables them.  [default: whatever is free]",
         ),
-        click.option(
+        option(
             "--keep-alive",
             default="5m",
             metavar="DURATION",
@@ -306,7 +306,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "restarts and for paging. auto does without that for a downloaded model that fits in RAM, if it is "
             "small or the disk is short of space.",
         ),
-        click.option(
+        option(
             "--spare-experts",
             type=click.FloatRange(0),
             default=0.4,
@@ -371,7 +371,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="Whether this node offers its KV cache to other nodes, receives theirs, or both (`on`). Copies spare "
             "a new prefill when a conversation moves or a node fails.",
         ),
-        click.option(
+        option(
             "--half-life",
             "demand_half_life_s",
             type=click.FloatRange(1.0, 1e7),

@@ -23,7 +23,7 @@ from meshmoe.status.weights import MigrationStatus as MigrationStatus
 from meshmoe.status.weights import PlacementStatus as PlacementStatus
 from meshmoe.status.weights import TransferStatus as TransferStatus
 
-_SCHEMA = 1
+_SCHEMA = 2
 
 DIRECT = "direct"
 """The `PeerStatus.connection` of a peer that this node has dialed."""

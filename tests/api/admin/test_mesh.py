@@ -15,7 +15,7 @@ def test_status_is_the_nodes_own(served: Served) -> None:
     with served.client() as client:
         body = client.get("/mesh/status").content
     assert msgspec.json.decode(body, type=NodeStatus) == served.service.status()
-    assert json.loads(body)["schema"] == 1
+    assert json.loads(body)["schema"] == 2
 
 
 def test_models(served: Served) -> None:

@@ -39,7 +39,7 @@ def test_json_is_the_schema_as_it_is(served: Served, invoke: Invoke) -> None:
     result = invoke("status", "--json")
     assert result.exit_code == 0
     assert msgspec.json.decode(result.stdout, type=NodeStatus) == served.service.status()
-    assert json.loads(result.stdout)["schema"] == 1
+    assert json.loads(result.stdout)["schema"] == 2
 
 
 def test_the_summary(served: Served, invoke: Invoke) -> None:
