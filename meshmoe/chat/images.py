@@ -27,9 +27,6 @@ class PreparedImage:
         inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
             memory, because `VisionEncoder.read` can compute it again from ``file``.
         file: The image file, until ``rows`` are computed.
-        identity: SHA-256 of ``digest`` and the preprocessed pixels. Nodes that find the same one compute the same rows.
-        work: The multiply-adds of the encoder's layers.
-        row_floats: The width of ``rows``. These three are empty or 0 if transformers encodes the image.
         rows_digest: Identifies the image together with its ``rows``, whose last bits can differ between machines in
             torch. It names the image's KV blocks, so it outlives the rows. It is empty until they are first computed.
     """
@@ -44,9 +41,6 @@ class PreparedImage:
         self.inputs = inputs
         self.grid = inputs.get("image_grid_thw")
         self.rows: Tensor | None = None
-        self.identity = b""
-        self.work = 0
-        self.row_floats = 0
         self.rows_digest = b""
 
     def complete(self, rows: Tensor) -> None:

@@ -55,7 +55,6 @@ from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES
-from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import (
@@ -76,7 +75,7 @@ from meshmoe.transport.zmq.transport import open_zmq_transport
 logger = logging.getLogger(__name__)
 
 _LATER_MESSAGES = (
-    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, *IMAGE_MESSAGES, PipelineProgress),
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, PipelineProgress),
     *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
 )
 """Messages that a node can answer only while its shared model is open."""

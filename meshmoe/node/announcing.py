@@ -123,7 +123,6 @@ def announce(
         response_tokens=response_tokens,
         routed=_routed_work(network, worker),
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
-        images=None if worker.images is None else worker.images.offer(),
         longest_route=None if worker.routes is None else worker.routes.longest_route(),
         model_bytes=_blurred_size(worker.serving.account),
     )

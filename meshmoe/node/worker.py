@@ -38,7 +38,6 @@ from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
 from meshmoe.node.serving.account import Usage
-from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.requests import Serving
 from meshmoe.sharing.drivers.context import ContextDriver
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
@@ -97,7 +96,6 @@ class Worker:
         memory: Sizes the KV cache.
         gpu_room: The memory that its working GPUs had before it used any.
         context: Decides which prompts only have to wait for the mesh.
-        images: Sends images to faster peers, and encodes theirs; None if it shares no layers with them either.
         rates: How fast this machine computes.
         readiness: Decides whether the mesh has the weights for a request.
     """
@@ -128,7 +126,6 @@ class Worker:
     memory: MemoryDriver | None = None
     gpu_room: GpuRoom | None = None
     context: ContextDriver | None = None
-    images: ImageSharing | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
@@ -142,7 +139,7 @@ class Worker:
         """Work until cancelled. ``on_warm`` is called when the warm-up has finished."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.images, self.hub
+            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.hub
             for part in (*parts, *upkeep):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
@@ -380,8 +377,6 @@ async def create_worker(
     )
     if earlier is not None:
         worker.resume(earlier)
-    if shares_layers:
-        worker.images = ImageSharing(network, serving.vision, worker.rates, source.source.layout, sends=plan.passes_on)
     network.pacer.should_yield = worker.should_delay
     network.pacer.is_needed = lambda experts: bool(experts & custody.needs.experts)
     return worker

@@ -33,7 +33,6 @@ from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
 from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
-from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import CALL_ROWS_MAX, PROTOCOL_VERSION, RUNTIME_MESSAGES, Hello, Introduction
 from meshmoe.transport.tunnel_messages import TUNNEL_MESSAGES
@@ -278,7 +277,6 @@ CODEC = Codec(
     (
         *RUNTIME_MESSAGES,
         *KV_MESSAGES,
-        *IMAGE_MESSAGES,
         *GROUP_MESSAGES,
         *TUNNEL_MESSAGES,
         *ADMISSION_MESSAGES,

@@ -20,7 +20,6 @@ import torch
 from PIL.Image import Image, Resampling
 from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
-from xxhash import xxh3_128_digest
 
 from meshmoe.chat.images import BLIND, PreparedImage
 from meshmoe.core.errors import CheckpointError, RequestError, brief
@@ -96,7 +95,6 @@ class VisionEncoder:
         digest: Identifies its weights.
         weight_bytes: The memory that they take; 0 after `release`.
         backend: What has encoded the latest image, such as ``native on the CPU``.
-        is_on_gpu: Whether that was a GPU.
     """
 
     def __init__(
@@ -145,7 +143,6 @@ class VisionEncoder:
             self.weight_bytes = self._native.weight_bytes
         self._sizes = None if self._native is None else self._native.sizes
         self.backend = backend_name(self._native is not None, "")
-        self.is_on_gpu = False
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in _BY_PATCHES
         self._tokens_max = tokens_max or _TOKENS_DEFAULT
@@ -210,11 +207,6 @@ class VisionEncoder:
             except Exception as error:  # processors raise all kinds of errors, for example for extreme aspect ratios
                 size = f"{image.width} x {image.height}"
                 raise RequestError(f"this model cannot take an image of {size} pixels: {brief(error)}") from error
-        if (sizes := self._sizes) is not None:
-            pixels = xxh3_128_digest(prepared.inputs["pixel_values"].contiguous().view(torch.uint8).numpy().data)
-            prepared.identity = sha256(prepared.digest + pixels).digest()
-            prepared.work = sizes.work.of([prepared.row_count * sizes.row_patches])
-            prepared.row_floats = sizes.row_floats
         return prepared
 
     def _process(self, image: Image, data: bytes) -> PreparedImage:
@@ -268,6 +260,10 @@ class VisionEncoder:
         down, across = (int(size) // int(each) for size in inputs["image_sizes"][0])
         return "[IMG_BREAK]".join([self.mark * across] * down) + "[IMG_END]"
 
+    def rows_bytes(self, look: PreparedImage) -> int:
+        """Return the size of an image's rows; 0 if transformers encodes it."""
+        return 0 if self._sizes is None else 4 * look.row_count * self._sizes.row_floats
+
     def working_bytes(self, look: PreparedImage) -> int:
         """Estimate the buffers in which `read` computes an image."""
         patches = look.row_count * (_ROW_PATCHES if self._sizes is None else self._sizes.row_patches)
@@ -279,7 +275,7 @@ class VisionEncoder:
 
         ``check`` is called between the encoder's layers, and stops the work by raising an exception.
         """
-        file = look.file  # first, because a peer's rows may complete the image meanwhile
+        file = look.file  # first, because rows from the disk cache may complete the image meanwhile
         if look.rows is not None:
             return look.rows
         assert self.weight_bytes, "without weights, torch would return undefined rows"
@@ -289,7 +285,6 @@ class VisionEncoder:
         else:
             with ThreadPool(self._threads) as threads:
                 rows = self._native.encode(processed, threads, check)
-            self.is_on_gpu = bool(self._native.stack.gpu_name)
             self.backend = backend_name(True, self._native.stack.gpu_name)
         look.complete(rows)
         return rows

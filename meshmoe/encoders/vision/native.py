@@ -30,7 +30,7 @@ from meshmoe.native.encoder.description import (
 )
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.native.encoder.operations import activated, normalized, ordered_sum
-from meshmoe.native.encoder.stack import EncoderStack, EncoderWork
+from meshmoe.native.encoder.stack import EncoderStack
 from meshmoe.native.library import Norm, ThreadPool
 from meshmoe.native.matrix import FLOATS, Matrix, pack, plain_matrix
 
@@ -70,9 +70,8 @@ class _Weights:
 
 
 class VisionSizes(NamedTuple):
-    """The work of an encoder's layers, the patches that make up one row of its output, and the floats of that row."""
+    """The patches that make up one row of an encoder's output, and the floats of that row."""
 
-    work: EncoderWork
     row_patches: int
     row_floats: int
 
@@ -92,7 +91,7 @@ class NativeVision(ABC):
         """A square of patches with this ``side`` becomes one row of ``row_floats`` values."""
         self.stack = EncoderStack(description, gpus)
         self.weight_bytes = weights.size_bytes
-        self.sizes = VisionSizes(self.stack.work, side * side, row_floats)
+        self.sizes = VisionSizes(side * side, row_floats)
 
     @abstractmethod
     def encode(self, inputs: Mapping[str, Tensor], threads: ThreadPool, check: Callable[[], None]) -> Tensor:

@@ -190,15 +190,6 @@ class LongestRoute(msgspec.Struct, frozen=True, array_like=True):
     """Each stage's node and its number of layers, in their order."""
 
 
-class ImageOffer(msgspec.Struct, frozen=True, array_like=True):
-    """How soon a node can encode an image for a peer. Work is counted in multiply-adds."""
-
-    work_per_s: Annotated[int, Meta(ge=1, lt=1 << 62)]
-    queued_work: Annotated[int, Meta(ge=0, lt=1 << 62)]
-    encoder: Literal["loaded", "stored", "absent"]
-    """Whether the vision encoder is in its memory, on its disk, or has to come from a peer."""
-
-
 class Load(msgspec.Struct, frozen=True, array_like=True):
     """A node's current load and memory use, which change constantly. Its key is ``load``."""
 
@@ -228,8 +219,6 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """Where its own requests are computed now, so that other nodes can avoid that work."""
     gpu_served_percent: Annotated[int, Meta(ge=0, le=100)] | None = None
     """The share of its recent expert calls that its GPUs computed from their memory. Only for display."""
-    images: ImageOffer | None = None
-    """None if it does not encode images for peers."""
     longest_route: LongestRoute | None = None
     """A peer uses it for the requests that its own routes cannot hold. None if the owner is its only node."""
     model_bytes: ByteCount = 0

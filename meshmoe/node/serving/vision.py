@@ -7,14 +7,12 @@ request needs as long as the KV cache has the image.
 from __future__ import annotations
 
 import logging
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
-from time import perf_counter
-from typing import Literal
 
 import torch
 import trio
@@ -34,7 +32,6 @@ from meshmoe.core.errors import (
     WireError,
 )
 from meshmoe.core.files import write_whole
-from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
@@ -81,11 +78,6 @@ _CHECK_S = 10.0
 
 _ENCODER_LEASE = "vision encoder"
 
-_TIMED_IMAGES = 4
-"""The speed is that of so many recent images."""
-
-type _EncodeElsewhere = Callable[[PreparedImage, int], Awaitable[tuple[NodeId, torch.Tensor] | None]]
-
 
 class VisionService:
     """Preprocesses and encodes images in threads, one at a time. Call its methods from the trio thread.
@@ -94,9 +86,6 @@ class VisionService:
         unsupported_reason: Why this node cannot take images. Empty if it can.
         kept: The disk cache, if there is one.
         places: The URL prefixes below which requests may refer to images.
-        encode_elsewhere: Gets an image and the bytes of the encoder's weights. It returns a peer and the rows from it,
-            or None if this node should compute them.
-        queued_work: The multiply-adds of the images that this node is encoding or has yet to encode.
     """
 
     def __init__(
@@ -124,8 +113,8 @@ class VisionService:
         self._gpus = gpus
         self.places = places
         self._mmproj: Mmproj | None = None
-        self._was_stored = isinstance(source, Checkpoint) or (source.directory / ENCODER / SINGLE_FILE).exists()
-        self._is_converted = self._was_stored and source.layout.gguf is not None and not isinstance(source, Checkpoint)
+        is_in_store = not isinstance(source, Checkpoint) and (source.directory / ENCODER / SINGLE_FILE).exists()
+        self._is_converted = is_in_store and source.layout.gguf is not None
         """Whether a store has a GGUF model's encoder, because this node has begun the mesh's download."""
         try:
             self._mmproj = find_mmproj(source) if isinstance(source, Checkpoint) else None
@@ -136,17 +125,10 @@ class VisionService:
             self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
         self._encoder: VisionEncoder | None = None
         self._used_s = 0.0
-        self._loaded_bytes = 0
         self._working_bytes = 0
-        self.encode_elsewhere: _EncodeElsewhere | None = None
-        self.queued_work = 0
         self._account = MemoryAccount()
-        self._queued = Counter[bytes]()
-        """The number of requests that wait for this node to encode each image."""
-        self._sent = dict[bytes, trio.Event]()
-        self._latest_peer: NodeId | None = None
-        self._recent = deque[tuple[int, float]](maxlen=_TIMED_IMAGES)
-        """The work and the seconds of each."""
+        self._queued = 0
+        """The number of images that are being encoded or wait for it."""
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
@@ -177,23 +159,8 @@ class VisionService:
 
     @property
     def backend(self) -> str:
-        """See `VisionEncoder.backend`. It names the peer that has encoded the latest image, and is empty at first."""
-        if self._latest_peer is not None:
-            return f"native on the node {self._latest_peer}"
+        """See `VisionEncoder.backend`. It is empty at first."""
         return "" if self._encoder is None else self._encoder.backend
-
-    @property
-    def work_per_s(self) -> float:
-        """The multiply-adds per second of the recent images; 0 before the first."""
-        recent = list(self._recent)
-        return sum(work for work, _ in recent) / (sum(took_s for _, took_s in recent) or 1.0)
-
-    @property
-    def encoder_state(self) -> Literal["loaded", "stored", "absent"]:
-        """Whether the encoder's weights are in memory, on the disk, or have to come from a peer."""
-        if self.weight_bytes:
-            return "loaded"
-        return "stored" if self._encoder is not None or self._was_stored else "absent"
 
     async def run(self) -> None:
         """Free the memory of the encoder and of images whenever it is unused, until cancelled."""
@@ -320,11 +287,7 @@ class VisionService:
             if look.rows is None and self.kept is not None:
                 await trio.to_thread.run_sync(_restore_rows, self.kept, look)
             is_new = look.rows is None
-            while (sent := self._sent.get(look.digest)) is not None:
-                await sent.wait()
-            if look.rows is None and look.digest not in self._queued and self.encode_elsewhere is not None:
-                await self._send(look, self.encode_elsewhere)
-            rows = await self.encode_here(look)
+            rows = await self._encode(look)
             if is_new and self.kept is not None and not is_transient:
                 await trio.to_thread.run_sync(_save_rows, self.kept, look, rows)
             self._remember(look)
@@ -337,16 +300,15 @@ class VisionService:
         self._used_s = trio.current_time()
         self._shrink_cache(max(_REMEMBERED_BYTES, encoded.size_bytes))
 
-    async def encode_here(self, look: PreparedImage) -> torch.Tensor:
-        """Return an image's rows, and encode it on this node unless that has been done. Raises as `read`."""
+    async def _encode(self, look: PreparedImage) -> torch.Tensor:
+        """Return an image's rows, and encode it unless that has been done. Raises as `read`."""
         if look.rows is not None:
             return look.rows
-        self._queued[look.digest] += 1
-        self.queued_work += look.work
+        self._queued += 1
         try:
             vision_encoder = await self._open(needs_weights=True)
             working_bytes = vision_encoder.working_bytes(look)
-            image_bytes = 4 * look.row_count * look.row_floats
+            image_bytes = vision_encoder.rows_bytes(look)
             if not look.inputs:  # It is decoded again.
                 image_bytes += await trio.to_thread.run_sync(decoding_bytes, look.file)
             image_bytes += max(0, working_bytes - self._working_bytes)
@@ -356,35 +318,18 @@ class VisionService:
                     self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
                 )
         finally:
-            self._queued -= Counter([look.digest])
-            self.queued_work -= look.work
+            self._queued -= 1
             self._used_s = trio.current_time()
-
-    async def _send(self, look: PreparedImage, encode: _EncodeElsewhere) -> None:
-        sent = self._sent[look.digest] = trio.Event()
-        try:
-            if (found := await encode(look, self._loaded_bytes)) is not None:
-                self._latest_peer, rows = found
-                look.complete(rows)
-        finally:
-            del self._sent[look.digest]
-            sent.set()
 
     def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> torch.Tensor:
         """Encode an image, unless another request has done so meanwhile. Runs in a thread."""
         if look.rows is not None:
             return look.rows
         self._require_open()
-        was_on_gpu = vision_encoder.is_on_gpu
-        began_s = perf_counter()
         try:
-            rows = vision_encoder.read(look, self._stop_if_unwanted)
+            return vision_encoder.read(look, self._stop_if_unwanted)
         except MemoryError:
             raise CapacityError("there is no memory to encode this image: send a smaller one, or retry") from None
-        self._latest_peer = None
-        if was_on_gpu or not vision_encoder.is_on_gpu:  # a GPU's first image includes compiling and uploading
-            self._recent.append((look.work, perf_counter() - began_s))
-        return rows
 
     async def _open(self, *, needs_weights: bool = False) -> VisionEncoder:
         async with self._looking:
@@ -406,7 +351,6 @@ class VisionService:
             if before is not None and loaded.digest != before.digest:  # the caches are keyed by the first one
                 raise CheckpointError("the vision encoder's files have changed since it was loaded: restart this node")
             self._encoder = loaded
-            self._loaded_bytes = loaded.weight_bytes
             self._working_bytes = 0
             self._used_s = trio.current_time()
             return loaded
