@@ -107,7 +107,9 @@ def steps(status: NodeStatus) -> list[Step]:
     coverage = status.coverage
     if coverage is not None and coverage.covered < coverage.total:
         needed = [peer.node for peer in status.peers if peer.needed_experts]
-        needed += [peer.node for peer in status.peers if set(peer.relays_for) & set(needed) and peer.node not in needed]
+        needed += [
+            peer.node for peer in status.peers if set(peer.gateway_for) & set(needed) and peer.node not in needed
+        ]
         what = _PHASES["serving"]
         if needed or coverage.missing_bytes:
             what = f"waiting for {in_words(needed) or 'another node'}"

@@ -93,9 +93,9 @@ def _losses_without(member: Member) -> list[str]:
         losses.append(f"without {peer.node}, the others lack the memory for {in_words(too_large)}")
     if peer.only_models and len(status.peers) > 1:
         losses.append(f"only {peer.node} has {in_words(peer.only_models)}")
-    if peer.relays_for:
+    if peer.gateway_for:
         losses.append(
-            f"without {peer.node}, {in_words(peer.relays_for)} cannot reach all other nodes, unless another machine's "
+            f"without {peer.node}, {in_words(peer.gateway_for)} cannot reach all other nodes, unless another machine's "
             "ports are opened"
         )
     return losses

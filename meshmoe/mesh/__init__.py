@@ -3,6 +3,7 @@
 - `admission` decides who may join, `membership` who is alive, and `gossip` spreads each node's state.
 - `memory` divides a node's memory. `placement` decides where experts are wanted, and which routes and groups exist.
 - `custody` guarantees that no expert is lost while weights move.
+- `availability` decides whether the mesh has the weights for a request, and otherwise words the refusal.
 - `switching` agrees on the shared model, and on when it sleeps.
 
 `meshmoe.network` and `meshmoe.sharing` run them on real sockets and time, and `meshmoe.lab.sim` on virtual ones.

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet, indices_of
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.network.peers import Peers
-from meshmoe.status.availability import Availability, OwnState
 from meshmoe.status.schema import CoverageStatus
 
 type _Residents = list[tuple[int, bytes]]

@@ -11,11 +11,11 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import Engine
+from meshmoe.mesh.availability import OwnState
 from meshmoe.node.coverage import Coverage
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
 from meshmoe.sharing.drivers.placement import PlacementDriver
 from meshmoe.sharing.remote.client import Client
-from meshmoe.status.availability import OwnState
 
 _ON_DEMAND_BYTES_MIN = 512 << 20
 """A node waits until all experts of a smaller model are loaded, which takes about a second."""

@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId, in_runs
 from meshmoe.engine.scheduler.route_queues import RouteRecord
+from meshmoe.mesh.availability import Availability, OwnState, start_advice
 from meshmoe.mesh.gossip.roster import stored_bitmaps
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
@@ -25,7 +26,6 @@ from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.driver import now_s
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
-from meshmoe.status.availability import Availability, OwnState, start_advice
 from meshmoe.status.benefits import add_benefits
 from meshmoe.status.connections import add_connections
 from meshmoe.status.schema import (
@@ -145,10 +145,10 @@ def _peers(
             peers[-1].last_seen_s = absent[name].seen_s
             start = start_advice(network.peers.roster, network.gossip.view.nodes, [name], is_one_enough=False)
             peers[-1].advice = f"{start}, with `meshmoe start` there. If it is gone for good: `meshmoe forget {name}`"
-    relayed = network.peers.roster.relayed(network.gossip.view.nodes)
+    gateways = network.peers.roster.gateways(network.gossip.view.nodes)
     for peer in peers:
         peer.only_models = only_models.get(NodeId(peer.node), [])
-        peer.relays_for = list(relayed.get(NodeId(peer.node), ()))
+        peer.gateway_for = list(gateways.get(NodeId(peer.node), ()))
         if status.phase == Phase.ASLEEP and (view := network.gossip.view.nodes.get(NodeId(peer.node))) is not None:
             counts = [int.from_bytes(bitmap).bit_count() for bitmap in stored_bitmaps(view)]
             peer.experts_stored = sum(counts)

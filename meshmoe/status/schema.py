@@ -91,7 +91,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         dials_out_only: Whether no peer can dial it, so that it opens the connections of both directions.
         depends_on: The members without any one of which it would be cut off from another member.
         connection: How this node reaches it: ``direct``, by ``call-back`` or ``through members``. Empty if it does not.
-        relays_for: The members that would be cut off from the rest without it. For an absent member, they are.
+        gateway_for: The members that would be cut off from the rest without it. For an absent member, they are.
     """
 
     node: str
@@ -147,7 +147,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     dials_out_only: bool = False
     depends_on: list[str] = []
     connection: str = ""
-    relays_for: list[str] = []
+    gateway_for: list[str] = []
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):
@@ -381,7 +381,6 @@ class ServingStatus(msgspec.Struct, kw_only=True):
         calls_recent: Decode calls that peers answered in the last 10 s.
         call_p50_ms: Median time from sending one of these calls to its reply; 0 if there were none.
         call_p99_ms: The 99th percentile of that time.
-        hedges, hedges_won: Always 0; kept for programs that read them.
         tokens_per_s_now: Throughput of all requests together over the last 10 s.
         busy: Fraction of those 10 s in which the compute thread was busy.
         latency: Time to first token and time between tokens.
@@ -412,8 +411,6 @@ class ServingStatus(msgspec.Struct, kw_only=True):
     calls_recent: int = 0
     call_p50_ms: float = 0.0
     call_p99_ms: float = 0.0
-    hedges: int = 0
-    hedges_won: int = 0
     tokens_per_s_now: float = 0.0
     busy: float = 0.0
     latency: LatencyStatus = msgspec.field(default_factory=LatencyStatus)

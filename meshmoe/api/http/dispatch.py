@@ -3,7 +3,7 @@
 A forwarded request is the client's own HTTP request, so forwarding works alike for every route and API. The peer runs
 it through the same `_ModelRoute`, for exactly the model that this node selected, and never forwards it again.
 `meshmoe.node.local.ranking` decides which nodes may answer, and in which order. Whenever one fails, the next takes
-over, and the client receives one response (`meshmoe.api.http.relay`).
+over, and the client receives one response (`meshmoe.api.http.bridge`).
 """
 
 from __future__ import annotations

@@ -16,9 +16,9 @@ from starlette.types import Send
 
 from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError
+from meshmoe.api.http.bridge import ResponseBridge
 from meshmoe.api.http.journal import is_retryable
 from meshmoe.api.http.middleware import BODY_BYTES_MAX
-from meshmoe.api.http.relay import ResponseBridge
 from meshmoe.api.http.workload import Workload, workload_of
 from meshmoe.api.models import registry_of
 from meshmoe.api.openai.forwarded_response import RESPONSES_PATHS, ForwardedResponse

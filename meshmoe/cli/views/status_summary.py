@@ -153,7 +153,7 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
 def _absent(status: NodeStatus) -> str:
     """Say when each absent member was last seen, and what needs it. Empty if there is none."""
     absent = [peer for peer in status.peers if peer.last_seen_s is not None]
-    absent.sort(key=lambda peer: (-len(peer.relays_for), -peer.needed_experts, -len(peer.only_models)))
+    absent.sort(key=lambda peer: (-len(peer.gateway_for), -peer.needed_experts, -len(peer.only_models)))
     described = []
     for peer in absent[:_ABSENT_SHOWN_MAX]:
         age = format_age(time.time() - (peer.last_seen_s or 0))
@@ -163,7 +163,7 @@ def _absent(status: NodeStatus) -> str:
         if peer.turn_needs:
             needed.append(f"perhaps what the others lack for {in_words(list(peer.turn_needs))}")
         has = f", has {', and '.join(needed)}" if needed else ""
-        relays = f", is the only way to {in_words(peer.relays_for)}" if peer.relays_for else ""
+        relays = f", is the only way to {in_words(peer.gateway_for)}" if peer.gateway_for else ""
         described.append(f"{peer.node}, last seen {age}{has}{relays}")
     if len(absent) > len(described):
         described.append(f"{len(absent) - len(described)} more")

@@ -19,23 +19,23 @@ class GossipConfig:
         interval_s: The longest that a change waits before it is pushed. A lower value spreads changes sooner, and
             merges fewer changes of one key into one message.
         direct_max: With up to this many peers, a node pushes its own changes directly to each of them, twice, and no
-            node relays them. That takes one hop and ``2 (n - 1) c`` bytes/s, which relaying cannot beat. With more
+            node forwards them. That takes one hop and ``2 (n - 1) c`` bytes/s, which forwarding cannot beat. With more
             peers there would be too many messages, so changes spread epidemically.
         fanout: The peers that a node pushes fresh entries to per interval when they spread epidemically. Each node
-            relays an entry once, so about ``1 - exp(-fanout)`` of the nodes receive it within ``log(n) / log(fanout)``
-            intervals, and each node sends ``fanout * n * c`` bytes/s. Anti-entropy brings it to the rest. A fanout of 2
-            halves the traffic and leaves 14 % of the nodes to anti-entropy instead of 2 %.
+            forwards an entry once, so about ``1 - exp(-fanout)`` of the nodes receive it within
+            ``log(n) / log(fanout)`` intervals, and each node sends ``fanout * n * c`` bytes/s. Anti-entropy brings it
+            to the rest. A fanout of 2 halves the traffic and leaves 14 % of the nodes to anti-entropy instead of 2 %.
         urgent_mult: An urgent change (holdings, claims, leaving) is pushed at once: to all peers if there are at most
-            ``direct_max``, and otherwise to ``ceil(urgent_mult * log2(n))`` random ones, which relay it at once.
+            ``direct_max``, and otherwise to ``ceil(urgent_mult * log2(n))`` random ones, which forward it at once.
         urgent_per_s, urgent_burst: After a burst of pushes for holdings and claims, further ones follow at this rate,
             and carry all changes since the last. Every push wakes every peer, and a loading node changes constantly.
-            Beyond ``direct_max`` peers, the rate falls with the mesh's size, and relays have a limit of the same size
-            for all owners together. What exceeds either goes with the interval's push.
+            Beyond ``direct_max`` peers, the rate falls with the mesh's size, and forwarding has a limit of the same
+            size for all owners together. What exceeds either goes with the interval's push.
         sync_interval_s: Each node compares digests with one random peer per interval, which repairs every loss. A
             digest takes about ``18 n`` bytes.
         idle_sync_interval_s: The same for a node on which nothing has happened lately.
         links_s_per_node: Beyond ``direct_max`` peers, a node publishes its links at most once in ``n`` times this. The
-            entry has ``n`` links and every node relays it, so the traffic would otherwise grow with ``n`` squared.
+            entry has ``n`` links and every node forwards it, so the traffic would otherwise grow with ``n`` squared.
         budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: A node may send
             ``min(max, base + node * n)``, which is 15 kB/s with 10 nodes and 105 kB/s with 100. When changes need more,
             pushes wait and merge (a key's newer value replaces the waiting one), so entries get staler but no queue
@@ -82,7 +82,7 @@ class GossipConfig:
         return min(self.budget_max_bytes_per_s, self.budget_base_bytes_per_s + self.budget_node_bytes_per_s * n)
 
     def urgent_cost(self, n: int) -> float:
-        """Return how many times a node's urgent push counts against ``urgent_per_s``. All ``n`` nodes must relay it."""
+        """Return how many times a node's urgent push counts against ``urgent_per_s``. All ``n`` nodes forward it."""
         return max(1.0, (n - 1) / self.direct_max)
 
     def urgent_peers(self, n: int) -> int:

@@ -3,7 +3,7 @@
 Updates travel in three ways (epidemics after Demers et al. 1987, digests after scuttlebutt, van Renesse et al. 2008):
 
 1. *Push*: fresh entries are sent each interval. In a small mesh they go directly to all peers. In a larger one they go
-   to a few random peers, which relay once what is new to them. Urgent changes do not wait for the interval.
+   to a few random peers, which forward once what is new to them. Urgent changes do not wait for the interval.
 2. *Ask*: a push that leaves a gap, because an earlier one was lost, is answered with a request for the missing entries.
 3. *Sync*: each node regularly compares digests with one random peer, and both repair what they lack.
 
@@ -60,7 +60,7 @@ _PART_BYTES_MIN = 1024
 """With less budget than this, a message is postponed instead of being split into tiny ones."""
 
 _LOOSE_MAX = 1024
-"""The most deltas with a gap before them that wait to be relayed."""
+"""The most deltas with a gap before them that wait to be forwarded."""
 
 
 class Publish(msgspec.Struct, frozen=True):
@@ -141,14 +141,14 @@ class Gossip:
         rate = config.budget_bytes_per_s(1)
         self._budget = TokenBucket(rate, rate * config.burst_s, now)
         self._haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
-        self._relay_haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
+        self._forward_haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
         self._urgent_at_s = math.inf
         self.sent_bytes = 0
         """All bytes sent so far, by the machine's own (upper) estimate."""
         self._own_once = self._own_twice = 0
         """Own entries up to these versions have been pushed, and pushed twice."""
         self._passed: dict[NodeId, tuple[int, int]] = {}
-        """By owner, the generation and version up to which entries need no relaying."""
+        """By owner, the generation and version up to which entries need no forwarding."""
         self._grown: dict[NodeId, None] = {}
         """The owners that may have later ones."""
         self._loose: deque[NodeDelta] = deque(maxlen=_LOOSE_MAX)
@@ -278,7 +278,7 @@ class Gossip:
         """Publish the digest of this node's holder map, if it has changed."""
         if self._now < self._agree_at_s:
             return
-        # Every node would publish a digest after each step of a move, and every node would relay all of them.
+        # Every node would publish a digest after each step of a move, and every node would forward all of them.
         if not self._tells_directly(self._store.peers) and self._checked_holders_version != self.view.holders_version:
             self._checked_holders_version = self.view.holders_version
             self._agree_at_s = self._now + self._config.agreement_s
@@ -301,11 +301,11 @@ class Gossip:
     # -- pushing -------------------------------------------------------------------------------------------------------
     #
     # A node pushes its own changes in two consecutive intervals, against loss. In a mesh too large to reach every node
-    # directly, it relays others' changes once. A delta is valid by itself, so it is relayed even if this node misses
-    # an earlier one.
+    # directly, it forwards others' changes once. A delta is valid by itself, so it is forwarded even if this node
+    # misses an earlier one.
 
     def _push(self) -> None:
-        """Do an interval's push: own changes first, because no other node has them, then relayed ones."""
+        """Do an interval's push: own changes first, because no other node has them, then forwarded ones."""
         peers = self._store.peers
         if not peers:
             return
@@ -316,7 +316,7 @@ class Gossip:
         backlogs = [own] if self._own.upto > own.after else []
         if not direct:
             backlogs += self._from_others()
-        self._push_all(backlogs, chosen, relay=not direct, urgent=False)
+        self._push_all(backlogs, chosen, forward=not direct, urgent=False)
         self._own_once = max(once_before, own.after)
         self._own_twice = min(once_before, own.after)
 
@@ -331,24 +331,24 @@ class Gossip:
         if not direct:
             chosen = self._rng.sample(peers, min(self._config.urgent_peers(len(peers) + 1), len(peers)))
         own = _Backlog(self._own, self._own_once)
-        self._push_all([own], chosen, relay=not direct, urgent=True)
+        self._push_all([own], chosen, forward=not direct, urgent=True)
         self._own_once = own.after
 
     def _pass_on_at_once(self, fresh: Iterable[Replica]) -> None:
-        """Relay another node's urgent change. If there are too many, the interval's push relays them together."""
+        """Forward another node's urgent change. If there are too many, the interval's push forwards them together."""
         peers = self._store.peers
-        if not self._relay_haste.try_take(1, self._now):
+        if not self._forward_haste.try_take(1, self._now):
             return
         chosen = self._rng.sample(peers, min(self._config.fanout, len(peers)))
         shareable = (self._store.shareable(replica.node) for replica in fresh)
-        self._push_all(self._backlogs(shareable), chosen, relay=True, urgent=True)
+        self._push_all(self._backlogs(shareable), chosen, forward=True, urgent=True)
 
     def _tells_directly(self, peers: Sequence[NodeId]) -> bool:
-        """Return whether changes go directly to all peers, so that no node relays them."""
+        """Return whether changes go directly to all peers, so that no node forwards them."""
         return len(peers) <= self._config.direct_max
 
     def _from_others(self) -> list[_Backlog]:
-        """Return the entries to relay, starting at a random owner so that a tight budget starves none."""
+        """Return the entries to forward, starting at a random owner so that a tight budget starves none."""
         replicas = filter(None, map(self._store.replicas.get, self._grown))
         self._grown = {replica.node: None for replica in replicas if replica.upto > self._passed_upto(replica)}
         backlogs = self._backlogs(map(self._store.shareable, self._grown))
@@ -371,7 +371,7 @@ class Gossip:
         generation, upto = self._passed.get(replica.node, (-1, 0))
         return upto if generation == replica.generation else 0
 
-    def _push_all(self, backlogs: list[_Backlog], peers: Sequence[NodeId], *, relay: bool, urgent: bool) -> None:
+    def _push_all(self, backlogs: list[_Backlog], peers: Sequence[NodeId], *, forward: bool, urgent: bool) -> None:
         """Send the backlogs in as many messages as needed; unless urgent, only as far as the budget allows."""
         reserve = self._config.sync_reserve * self._budget.rate_per_s
         waiting = deque(backlogs)
@@ -383,10 +383,10 @@ class Gossip:
                     return
             deltas = self._fill(waiting, size_max)
             owners = {delta.node for delta in deltas}
-            self._send([peer for peer in peers if peer not in owners], GossipPush(deltas, relay, urgent))
+            self._send([peer for peer in peers if peer not in owners], GossipPush(deltas, forward, urgent))
             for peer in peers:
                 if peer in owners and len(owners) > 1:  # nobody needs its own entries
-                    self._send([peer], GossipPush([delta for delta in deltas if delta.node != peer], relay, urgent))
+                    self._send([peer], GossipPush([delta for delta in deltas if delta.node != peer], forward, urgent))
 
     def _fill(self, waiting: deque[_Backlog], size_max: int) -> list[NodeDelta]:
         """Take the deltas for one message, and remove exhausted backlogs from ``waiting``."""
@@ -417,9 +417,9 @@ class Gossip:
 
     def _received(self, sender: NodeId, message: Message) -> None:
         match message:
-            case GossipPush(deltas, relay, urgent):
-                fresh, gaps = self._absorb(deltas, relay=relay)
-                if urgent and relay and fresh:
+            case GossipPush(deltas, forward, urgent):
+                fresh, gaps = self._absorb(deltas, forward=forward)
+                if urgent and forward and fresh:
                     self._pass_on_at_once(fresh)
                 self._ask(sender, gaps)
             case GossipDigest(digests):
@@ -428,14 +428,14 @@ class Gossip:
                         self._outlive(digest.generation, digest.upto)
                 self._answer(sender, message)
             case GossipDelta(deltas, wants, more):
-                self._absorb(deltas, relay=False)
+                self._absorb(deltas, forward=False)
                 self._serve(sender, wants)
                 if more:
                     self._sync_at_s = min(self._sync_at_s, self._now + self._config.interval_s)
             case _:
                 raise AssertionError(f"not a gossip message: {type(message).__name__}")
 
-    def _absorb(self, deltas: Iterable[NodeDelta], *, relay: bool) -> tuple[list[Replica], list[NodeId]]:
+    def _absorb(self, deltas: Iterable[NodeDelta], *, forward: bool) -> tuple[list[Replica], list[NodeId]]:
         """Merge deltas; returns the replicas that grew and the owners of whom something is missing."""
         fresh: list[Replica] = []
         gaps: list[NodeId] = []
@@ -450,13 +450,13 @@ class Gossip:
             replica = self._store.replicas[node]
             if outcome.gap:
                 gaps.append(node)
-                if relay and outcome.changed:
+                if forward and outcome.changed:
                     self._loose.append(delta)
             elif replica.upto > outcome.had_upto:
                 fresh.append(replica)
                 self._grown[node] = None
-                if not relay and self._passed_upto(replica) >= outcome.had_upto:
-                    # It was sent to all nodes, or is an old update that this node missed, so it needs no relaying.
+                if not forward and self._passed_upto(replica) >= outcome.had_upto:
+                    # It was sent to all nodes, or is an old update that this node missed, so it needs no forwarding.
                     self._passed[node] = (replica.generation, replica.upto)
         return fresh, gaps
 
@@ -525,7 +525,7 @@ class Gossip:
         found = ((self._store.shareable(NodeId(want.node)), want) for want in wants)
         deltas, _ = _missing(((replica, want) for replica, want in found if replica is not None), room)
         if deltas:
-            self._send([sender], GossipPush(deltas, relay=False))
+            self._send([sender], GossipPush(deltas, forward=False))
 
     def _ask(self, sender: NodeId, gaps: Iterable[NodeId]) -> None:
         """Ask the sender of a push for what came before it, once an interval for each owner."""

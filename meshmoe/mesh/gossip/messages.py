@@ -625,7 +625,7 @@ class GossipPush(Message, frozen=True, tag="gossip"):
     """Carries changed entries, either unsolicited or on request."""
 
     deltas: Deltas
-    relay: bool = True
+    forward: bool = True
     """Whether receivers should forward the entries that are new to them. It is false if all nodes got them directly."""
     urgent: bool = False
     """Whether to forward them immediately."""

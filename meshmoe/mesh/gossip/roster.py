@@ -136,8 +136,8 @@ class Roster:
         only = {node: names.difference(*(had[one] for one in serving if one != node)) for node, names in had.items()}
         return {node: sorted(names) for node, names in only.items() if names}
 
-    def relayed(self, views: Views) -> dict[NodeId, list[NodeId]]:
-        """Return, for each member that others need as a relay, those others.
+    def gateways(self, views: Views) -> dict[NodeId, list[NodeId]]:
+        """Return, for each member that others need as a gateway, those others.
 
         For a running member, they would be cut off without it. For an absent one, they seem absent too, and may be
         running all the while.
@@ -149,11 +149,11 @@ class Roster:
                 is_tie = len(smaller[-1]) == len(largest)
                 found[node] = sorted(set().union(*smaller, largest if is_tie else ()))
         for record in self.absent(views):
-            for relay in self.relays_to(NodeId(record.node), views):
-                found.setdefault(relay, []).append(NodeId(record.node))
+            for gateway in self.gateways_to(NodeId(record.node), views):
+                found.setdefault(gateway, []).append(NodeId(record.node))
         return found
 
-    def relays_to(self, node: NodeId, views: Views) -> list[NodeId]:
+    def gateways_to(self, node: NodeId, views: Views) -> list[NodeId]:
         """Return the fewest absent members through which the running nodes can reach an absent one. Empty as a rule."""
         record = self.records.get(node)
         if record is None or node in views or not views.keys() <= set(record.unlinked):
@@ -161,10 +161,10 @@ class Roster:
         unlinked = {NodeId(one.node): set(one.unlinked) for one in self.absent(views)}
         paths: dict[NodeId, list[NodeId]] = {name: [] for name, far in unlinked.items() if not views.keys() <= far}
         reached = list(paths)
-        for relay in reached:  # a breadth-first search, during which the list grows
+        for gateway in reached:  # a breadth-first search, during which the list grows
             for name, far in unlinked.items():
-                if name not in paths and relay not in far and name not in unlinked[relay]:
-                    paths[name] = [*paths[relay], relay]
+                if name not in paths and gateway not in far and name not in unlinked[gateway]:
+                    paths[name] = [*paths[gateway], gateway]
                     reached.append(name)
         return paths.get(node, [])
 
@@ -205,7 +205,7 @@ class Roster:
         """
         for record in self.absent(views):
             node = NodeId(record.node)
-            if record.standing is not Standing.LEFT or node in {*self.only_models(views), *self.relayed(views)}:
+            if record.standing is not Standing.LEFT or node in {*self.only_models(views), *self.gateways(views)}:
                 continue
             if len(parts_without(views, node)) < 2:  # Members that it has cut off seem to run for a few more seconds.
                 self.forget(node, record.generation, record.seen_s)

@@ -81,9 +81,9 @@ class Absorbed(NamedTuple):
 class Store:
     """All owners' replicas. Membership alone decides which nodes exist. An owner is in one of three states:
 
-    - *present*: membership reports it alive or suspect in this generation. It is shown in the view and relayed.
+    - *present*: membership reports it alive or suspect in this generation. It is shown in the view and forwarded.
     - *absent*: dead, or not yet reported by membership. It is kept for a while in case that changes, but is hidden and
-      not relayed, so the entries of dead nodes disappear from the mesh.
+      not forwarded, so the entries of dead nodes disappear from the mesh.
     - *departed*: it left, or has long been dead. Only its generation is kept for a while, as a floor below which all
       entries are refused.
     """
@@ -220,7 +220,7 @@ class Store:
         )
 
     def shareable(self, node: NodeId) -> Replica | None:
-        """Return an owner's replica if it may be relayed: this node's own, or that of a present node's current run."""
+        """Return an owner's replica if it may be forwarded: this node's own, or one of a present node's current run."""
         if node == self.own.node:
             return self.own
         presence = self._present.get(node)

@@ -28,7 +28,7 @@ class MembershipConfig:
             crash, a freeze or a pulled cable is found just as soon, because the transport reports its connection.
         probe_window_s: A probe has failed when nobody answered within ``probe_window_s * (1 + health score)``. It is
             the unit of all suspicion times too. Longer than the interval, probes overlap.
-        probe_timeout_s: Silence after which relays are asked to probe too. Set it above the 99th percentile of the
+        probe_timeout_s: Silence after which helpers are asked to probe too. Set it above the 99th percentile of the
             round trip, including scheduling delays on a busy machine. As in memberlist, health does not scale it,
             because waiting longer does not bring a lost datagram back; health stretches the time after it.
         probe_retry_s: While unanswered, the same probe is sent again after each such time until the window ends:
@@ -39,10 +39,10 @@ class MembershipConfig:
         busy_s_max: How long a member may send nothing at all while its connection stands. The transport's pings are
             answered by a thread that no work delays, so such a member is only busy. A higher value tolerates a longer
             overload, and notices later that a node's event loop hangs.
-        indirect_probes: How many relays are asked. More find a way around a broken link more often, at one message to
+        indirect_probes: How many helpers are asked. More find a way around a broken link more often, at one message to
             each and one probe from each.
-        nack_share: A relay without an answer sends a nack after this share of the prober's remaining time. It must be
-            below one, or the nack comes too late to prove that the relay's path works.
+        nack_share: A helper without an answer sends a nack after this share of the prober's remaining time. It must be
+            below one, or the nack comes too late to prove that the helper's path works.
         suspicion_mult, suspicion_log_mult: The least time from suspicion to death:
             ``probe_window_s * (suspicion_mult + suspicion_log_mult * log10(n))``.
             The first term is time for the suspect's verification (every suspecting node probes it window after window),
@@ -83,7 +83,7 @@ class MembershipConfig:
         leave_repeats: How many times a leaving node notifies all members, ``gossip_interval_s`` apart.
         members_max: Members remembered in any state; a full table first forgets those that left or died longest ago,
             then ignores newcomers.
-        relays_max: Probes made for others at any time; more are refused with a nack.
+        indirect_probes_max: Probes made for others at any time; more are refused with a nack.
     """
 
     probe_interval_s: float = 0.5
@@ -114,7 +114,7 @@ class MembershipConfig:
     conflict_grace_s: float = 3.0
     leave_repeats: int = 3
     members_max: int = 2048
-    relays_max: int = 256
+    indirect_probes_max: int = 256
 
     def __post_init__(self) -> None:
         """Refuse combinations in which the protocol cannot work."""

@@ -23,9 +23,9 @@ class TimerKind(IntEnum):
     ROUND = auto()  # probe the next member
     RETRY = auto()  # send a probe again (probe id)
     END = auto()  # a probe has failed (probe id)
-    RELAY_RETRY = auto()  # send a probe for somebody else again (relay id)
-    NACK = auto()  # tell the asker that the target is silent (relay id)
-    RELAY_END = auto()  # forget a probe made for somebody else (relay id)
+    INDIRECT_RETRY = auto()  # send a probe for somebody else again (probe id)
+    NACK = auto()  # tell the asker that the target is silent (probe id)
+    INDIRECT_END = auto()  # forget a probe made for somebody else (probe id)
     VERIFY = auto()  # probe a suspect (node)
     JUDGE = auto()  # a suspect's time may be over (node)
     FORGET = auto()  # a member has been gone for long (node)
@@ -46,7 +46,7 @@ class Timer(NamedTuple):
 class Awareness:
     """Local health: how far this node may trust that a silent peer is at fault, and not itself.
 
-    Lifeguard (arXiv 1707.00788, section IV-A, LHA-Probe) keeps one score: failed probes whose relays also stay silent,
+    Lifeguard (arXiv 1707.00788, section IV-A, LHA-Probe) keeps one score: failed probes whose helpers also stay silent,
     and accusations that this node had to refute, raise it; answered probes lower it; it multiplies the probe interval.
 
     Here there are two scores, because they have different consequences. The *probe* score is Lifeguard's. The *lag*
@@ -68,7 +68,7 @@ class Awareness:
         self._probe = max(0, self._probe - 1)
 
     def failed(self, nacks_expected: int, nacks: int) -> None:
-        """A probe failed. A relay's nack proves this node's links sound; each missing one counts against them."""
+        """A probe failed. A helper's nack proves this node's links sound; each missing one counts against them."""
         self._raise_probe(nacks_expected - nacks if nacks_expected else 1)
 
     def accused(self) -> None:

@@ -269,12 +269,12 @@ class Membership:
                 self._prober.retry(int(subject), now)
             case TimerKind.END:
                 self._prober.end(int(subject), now)
-            case TimerKind.RELAY_RETRY:
-                self._prober.retry_relay(int(subject), now)
+            case TimerKind.INDIRECT_RETRY:
+                self._prober.retry_indirect(int(subject), now)
             case TimerKind.NACK:
                 self._prober.nack(int(subject))
-            case TimerKind.RELAY_END:
-                self._prober.end_relay(int(subject))
+            case TimerKind.INDIRECT_END:
+                self._prober.end_indirect(int(subject))
             case TimerKind.VERIFY:
                 node = NodeId(str(subject))
                 self._local.timers.set(timer, now + self._prober.window_s(now))

@@ -4,11 +4,11 @@ One probe of a member, SWIM section 4.1 with Lifeguard's nacks::
 
     0          retry      timeout                         window * (1 + health)
     |- Probe --|- Probe --|- Probe, ProbeRequest to 3 --- ... -| silent: accuse
-                             relay: Probe ... 80 % of the rest: ProbeNack
+                             helper: Probe ... 80 % of the rest: ProbeNack
 
-Any ack ends it, the target's own or a relay's. While the target's connection stands, it is busy rather than silent, and
-the probe stays open. There is at most one probe of a member at a time. `Prober` reads in this order: a probe from its
-beginning to its end, what its target does, what a relay does.
+Any ack ends it, the target's own or a helper's. While the target's connection stands, it is busy rather than silent,
+and the probe stays open. There is at most one probe of a member at a time. `Prober` reads in this order: a probe from
+its beginning to its end, what its target does, what a helper does.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class _OwnProbe:
     started_s: float
     ends_s: float
     sent_s: list[float] = field(default_factory=list)
-    relays: frozenset[NodeId] = frozenset()
+    helpers: frozenset[NodeId] = frozenset()
     nacks: set[NodeId] = field(default_factory=set)
     is_final: bool = False
     heard_s: float = -math.inf
 
 
 @dataclass(slots=True)
-class _Relay:
+class _IndirectProbe:
     asker: NodeId
     asker_id: int
     target: NodeId
@@ -61,14 +61,14 @@ class _Relay:
 
 
 class Prober:
-    """Probes in flight. Ids are unique among own probes and relays together, so one ack finds its one cause."""
+    """Probes in flight. Ids are unique among own and indirect probes together, so one ack finds its one cause."""
 
     def __init__(self, local: Local, table: MemberTable) -> None:
         self._local = local
         self._table = table
         self._probes: dict[int, _OwnProbe] = {}
         self._probe_of: dict[NodeId, int] = {}
-        self._relays: dict[int, _Relay] = {}
+        self._indirect: dict[int, _IndirectProbe] = {}
         self._over: dict[int, NodeId] = {}
         self._last_id = local.rng.randrange(_ID_LIMIT)
 
@@ -101,7 +101,7 @@ class Prober:
     def confirm_exit(self, member: Member, now: float) -> None:
         """Give a member whose port is closed one short probe, after which it is dead without a suspicion.
 
-        Relays are asked at once, because a firewall that rejects only this node looks the same.
+        Helpers are asked at once, because a firewall that rejects only this node looks the same.
         """
         if member.node in self._probe_of:
             self._drop(self._probe_of[member.node])
@@ -111,7 +111,7 @@ class Prober:
         probe.is_final = True
         probe.ends_s = now + self._local.config.probe_timeout_s
         self._local.timers.set(Timer(TimerKind.END, probe_id), probe.ends_s)
-        self._ask_relays(probe_id, probe, now)
+        self._ask_helpers(probe_id, probe, now)
 
     def _send_attempt(self, probe_id: int, probe: _OwnProbe, now: float) -> None:
         self._send_probe(probe_id, probe.target, probe.generation, len(probe.sent_s))
@@ -123,17 +123,17 @@ class Prober:
     def retry(self, probe_id: int, now: float) -> None:
         """Send an unanswered probe again, and ask for help once its timeout is over."""
         probe = self._probes[probe_id]
-        if not probe.relays and now - probe.started_s >= self._local.config.probe_timeout_s:
-            self._ask_relays(probe_id, probe, now)
+        if not probe.helpers and now - probe.started_s >= self._local.config.probe_timeout_s:
+            self._ask_helpers(probe_id, probe, now)
         self._send_attempt(probe_id, probe, now)
 
-    def _ask_relays(self, probe_id: int, probe: _OwnProbe, now: float) -> None:
+    def _ask_helpers(self, probe_id: int, probe: _OwnProbe, now: float) -> None:
         candidates = self._table.present(but=probe.target, alive_only=True)
         chosen = self._local.rng.sample(candidates, min(self._local.config.indirect_probes, len(candidates)))
-        probe.relays = frozenset(chosen)
+        probe.helpers = frozenset(chosen)
         budget_ms = max(1, int((probe.ends_s - now) * 1000))
-        for relay in chosen:
-            self.send(relay, ProbeRequest(probe_id, probe.target, probe.generation, budget_ms, self.news()))
+        for helper in chosen:
+            self.send(helper, ProbeRequest(probe_id, probe.target, probe.generation, budget_ms, self.news()))
 
     def heard(self, sender: NodeId, now: float) -> None:
         """Any message came. The sender's event loop does not hang then, even if a probe still waits in its backlog."""
@@ -141,18 +141,18 @@ class Prober:
             self._probes[self._probe_of[sender]].heard_s = now
 
     def acked(self, sender: NodeId, generation: int, ack: ProbeAck, now: float) -> None:
-        """An ack came: for an own probe (from the target or a relay), or for one made for somebody else."""
-        relay = self._relays.get(ack.id)
-        if relay is not None:
-            if sender == relay.target and generation == relay.generation:
-                self.end_relay(ack.id)
-                self.send(relay.asker, ProbeAck(relay.asker_id, ack.incarnation, updates=self.news()))
+        """An ack came: for an own probe (from the target or a helper), or for one made for somebody else."""
+        indirect = self._indirect.get(ack.id)
+        if indirect is not None:
+            if sender == indirect.target and generation == indirect.generation:
+                self.end_indirect(ack.id)
+                self.send(indirect.asker, ProbeAck(indirect.asker_id, ack.incarnation, updates=self.news()))
             return
         probe = self._probes.get(ack.id)
         if probe is None:
             self._acked_late(sender, generation, ack, now)
             return
-        if not (sender in probe.relays or (sender == probe.target and generation == probe.generation)):
+        if not (sender in probe.helpers or (sender == probe.target and generation == probe.generation)):
             return
         if sender == probe.target and ack.attempt < len(probe.sent_s):
             self._table.meters[sender].add(now - probe.sent_s[ack.attempt])
@@ -167,9 +167,9 @@ class Prober:
             self._table.answered(sender, generation, ack.incarnation, now)
 
     def nacked(self, sender: NodeId, nack: ProbeNack) -> None:
-        """A relay is there, but the target has not answered it either."""
+        """A helper is there, but the target has not answered it either."""
         probe = self._probes.get(nack.id)
-        if probe is not None and sender in probe.relays:
+        if probe is not None and sender in probe.helpers:
             probe.nacks.add(sender)
 
     def end(self, probe_id: int, now: float) -> None:
@@ -185,7 +185,7 @@ class Prober:
         if probe.is_final and self._present(probe) is not None:
             self._table.convict(probe.target, now)
             return
-        self._local.awareness.failed(len(probe.relays), len(probe.nacks))
+        self._local.awareness.failed(len(probe.helpers), len(probe.nacks))
         self._table.accuse(probe.target, probe.generation, now)
 
     def _present(self, probe: _OwnProbe) -> Member | None:
@@ -218,8 +218,8 @@ class Prober:
         """Forget all probes without a verdict: this node stood still and cannot tell who answered."""
         for probe_id in list(self._probes):
             self._drop(probe_id)
-        for relay_id in list(self._relays):
-            self.end_relay(relay_id)
+        for probe_id in list(self._indirect):
+            self.end_indirect(probe_id)
 
     def knock(self, member: Member) -> None:
         """Send one probe without waiting for it. If a dead member receives it, its answer refutes its death."""
@@ -242,35 +242,35 @@ class Prober:
         """Somebody asks this node to probe for it."""
         member = self._table.members.get(NodeId(request.target))
         known = member is not None and member.generation == request.generation and member.state is not MemberState.LEFT
-        if not known or len(self._relays) >= self._local.config.relays_max:
+        if not known or len(self._indirect) >= self._local.config.indirect_probes_max:
             self.send(sender, ProbeNack(request.id, updates=self.news()))
             return
-        relay_id = self._next_id()
-        self._relays[relay_id] = _Relay(sender, request.id, NodeId(request.target), request.generation)
+        probe_id = self._next_id()
+        self._indirect[probe_id] = _IndirectProbe(sender, request.id, NodeId(request.target), request.generation)
         budget_s = request.budget_ms / 1000
-        self._local.timers.set(Timer(TimerKind.NACK, relay_id), now + budget_s * self._local.config.nack_share)
-        self._local.timers.set(Timer(TimerKind.RELAY_END, relay_id), now + budget_s)
-        self.retry_relay(relay_id, now)
+        self._local.timers.set(Timer(TimerKind.NACK, probe_id), now + budget_s * self._local.config.nack_share)
+        self._local.timers.set(Timer(TimerKind.INDIRECT_END, probe_id), now + budget_s)
+        self.retry_indirect(probe_id, now)
 
-    def retry_relay(self, relay_id: int, now: float) -> None:
+    def retry_indirect(self, probe_id: int, now: float) -> None:
         """Send a probe made for somebody else, again if need be."""
-        relay = self._relays[relay_id]
-        self._send_probe(relay_id, relay.target, relay.generation, relay.attempts)
-        relay.attempts += 1
-        if relay.attempts < _ATTEMPTS_MAX:
-            self._local.timers.set(Timer(TimerKind.RELAY_RETRY, relay_id), now + self._local.config.probe_retry_s)
+        indirect = self._indirect[probe_id]
+        self._send_probe(probe_id, indirect.target, indirect.generation, indirect.attempts)
+        indirect.attempts += 1
+        if indirect.attempts < _ATTEMPTS_MAX:
+            self._local.timers.set(Timer(TimerKind.INDIRECT_RETRY, probe_id), now + self._local.config.probe_retry_s)
 
-    def nack(self, relay_id: int) -> None:
+    def nack(self, probe_id: int) -> None:
         """Tell the asker that the target is silent; an ack may still follow."""
-        relay = self._relays[relay_id]
-        self._local.timers.cancel(Timer(TimerKind.RELAY_RETRY, relay_id))
-        self.send(relay.asker, ProbeNack(relay.asker_id, updates=self.news()))
+        indirect = self._indirect[probe_id]
+        self._local.timers.cancel(Timer(TimerKind.INDIRECT_RETRY, probe_id))
+        self.send(indirect.asker, ProbeNack(indirect.asker_id, updates=self.news()))
 
-    def end_relay(self, relay_id: int) -> None:
+    def end_indirect(self, probe_id: int) -> None:
         """The asker has its answer, or waits no longer."""
-        del self._relays[relay_id]
-        for kind in (TimerKind.RELAY_RETRY, TimerKind.NACK, TimerKind.RELAY_END):
-            self._local.timers.cancel(Timer(kind, relay_id))
+        del self._indirect[probe_id]
+        for kind in (TimerKind.INDIRECT_RETRY, TimerKind.NACK, TimerKind.INDIRECT_END):
+            self._local.timers.cancel(Timer(kind, probe_id))
 
     def _send_probe(self, probe_id: int, target: NodeId, generation: int, attempt: int) -> None:
         member = self._table.members.get(target)

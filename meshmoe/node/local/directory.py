@@ -22,6 +22,7 @@ from meshmoe.library.finding import former_names
 from meshmoe.library.history import KnownModel, ModelHistory
 from meshmoe.library.matching import DEFAULT_NAME, Copy, Names, is_among, is_default
 from meshmoe.library.places import served_copies
+from meshmoe.mesh.availability import last_seen, start_advice
 from meshmoe.mesh.gossip.messages import LocalModelInfo
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord
@@ -40,7 +41,6 @@ from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import model_name
 from meshmoe.state.settings import NodeSettings
-from meshmoe.status.availability import last_seen, start_advice
 from meshmoe.status.schema import SharedModelStatus
 
 

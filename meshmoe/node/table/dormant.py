@@ -14,6 +14,7 @@ from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
+from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.memory.division import holdable_bytes
@@ -31,7 +32,6 @@ from meshmoe.sharing.drivers.custody.hub import hub_access_for
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.settings import NodeSettings
-from meshmoe.status.availability import Availability, OwnState
 from meshmoe.status.context import LastContext
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshmoe.api.http.relay import ResponseBridge
+from meshmoe.api.http.bridge import ResponseBridge
 from meshmoe.api.request_state import STATE_KEY, RequestState
 from meshmoe.core.errors import RequestError
 
@@ -42,10 +42,10 @@ def test_a_forwarded_stream_ends_like_a_local_one(path, body, served, service):
 
     async def forward():
         scope = {STATE_KEY: RequestState(response_id="resp_1")}
-        relay = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope=scope), send, "model")
-        await relay.attempt("peer", begin)
-        assert not relay.can_go_on
-        await relay.give_up(error)
+        bridge = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope=scope), send, "model")
+        await bridge.attempt("peer", begin)
+        assert not bridge.can_go_on
+        await bridge.give_up(error)
 
     trio.run(forward)
     assert sent[-1].endswith(last + end) and b"it broke" in last

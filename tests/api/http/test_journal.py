@@ -16,9 +16,9 @@ from starlette.requests import Request
 from meshmoe.api import ollama, streaming
 from meshmoe.api.anthropic import messages
 from meshmoe.api.callers import CALLER_KEY, OWNER
-from meshmoe.api.http import relay as relay_module
+from meshmoe.api.http import bridge as bridge_module
+from meshmoe.api.http.bridge import ResponseBridge
 from meshmoe.api.http.journal import Journal
-from meshmoe.api.http.relay import ResponseBridge
 from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import completions
 from meshmoe.api.openai.response_store import ResponseStore
@@ -68,7 +68,7 @@ class Node(ChattingService):
             await trio.lowlevel.checkpoint()
             yield event
 
-    async def answer(self, path, body, relay, send):
+    async def answer(self, path, body, bridge, send):
         async def receive():
             return {"type": "http.request", "body": json.dumps({**ROUTES[path][1], **body, "stream": True}).encode()}
 
@@ -81,7 +81,7 @@ class Node(ChattingService):
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}
         scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
         scope[CALLER_KEY] = OWNER
-        scope[STATE_KEY] = RequestState(journal=Journal(ORIGIN, bytes(relay.journal), identify))
+        scope[STATE_KEY] = RequestState(journal=Journal(ORIGIN, bytes(bridge.journal), identify))
         with self._power, originating(ORIGIN):
             response = await ROUTES[path][0](Request(scope, receive))
             await response(scope, receive, send)
@@ -97,15 +97,15 @@ def streamed(path, nodes, gap_s=0.0, **body):
         sent.append(message)
 
     async def main():
-        relay = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope={}), send, "chatty")
+        bridge = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope={}), send, "chatty")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(relay.keep_alive)
+            nursery.start_soon(bridge.keep_alive)
             for node in nodes:
-                if not relay.has_ended and relay.can_go_on:
-                    await relay.attempt("peer", partial(node.answer, path, body, relay))
+                if not bridge.has_ended and bridge.can_go_on:
+                    await bridge.attempt("peer", partial(node.answer, path, body, bridge))
                     await trio.sleep(gap_s)
-            if not relay.has_ended:
-                await relay.give_up()
+            if not bridge.has_ended:
+                await bridge.give_up()
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -169,7 +169,7 @@ def test_a_node_with_other_tokens_or_another_prompt_is_passed_over():
 def test_a_stream_that_cannot_go_on_ends_with_the_error_that_interrupted_it(monkeypatch):
     nodes = [Node(fails_at=9, says_why=True), Node(fails_at=3)]
     assert events_of(streamed("/v1/completions", nodes))[-1]["error"]["message"] == "this node is stopping"
-    monkeypatch.setattr(relay_module, "_JOURNAL_BYTES_MAX", 100)
+    monkeypatch.setattr(bridge_module, "_JOURNAL_BYTES_MAX", 100)
     message = events_of(streamed("/v1/completions", [Node(fails_at=9), Node()]))[-1]["error"]["message"]
     assert message == "chatty runs on another node, and it died: try again"
 

@@ -12,8 +12,8 @@ from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.sim.lifecycle import Household, machine
 from meshmoe.lab.sim.serving import Truth
+from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.roster import Roster
-from meshmoe.status.availability import Availability, OwnState
 
 DETECTED_S = 16
 """A failure is detected and has spread within this time. Until then, no node can know better."""

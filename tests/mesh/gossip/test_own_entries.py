@@ -34,7 +34,7 @@ def test_a_change_sends_only_what_changed_twice():
     bench.do(Publish((Load(2, 2),)))
     pushes = sent(bench.run(5), GossipPush, A)
     assert keys(pushes) == ["load", "load"]
-    assert not pushes[0].relay, "all are told directly"
+    assert not pushes[0].forward, "all are told directly"
 
 
 def test_equal_values_cost_nothing():

@@ -87,7 +87,7 @@ def test_in_a_large_mesh_news_is_passed_on_once():
     pushes = [e for e in bench.run(3) if isinstance(e, Send) and isinstance(e.message, GossipPush)]
     passed_on = [e for e in pushes if any(delta.node == MANY[0] for delta in e.message.deltas)]
     assert len(passed_on) in (DEFAULT.fanout - 1, DEFAULT.fanout)  # not to its owner, should chance pick it
-    assert all(e.message.relay for e in passed_on)
+    assert all(e.message.forward for e in passed_on)
     assert MANY[0] not in {e.peer for e in passed_on}
     assert not sent(bench.hear(MANY[1], GossipPush([holdings(MANY[0], 1)])))
     assert MANY[0] not in {d.node for m in sent(bench.run(3)) for d in m.deltas}
@@ -164,7 +164,7 @@ def test_sizes_are_never_underestimated():
     deltas = [holdings(A, *range(index * 40), layer=index, generation=2**62) for index in range(12)]
     digests = [NodeDigest("n" * 63, 2**62, 2**52)] * 9
     for message in (
-        GossipPush(deltas, relay=False, urgent=True),
+        GossipPush(deltas, forward=False, urgent=True),
         GossipDigest(digests, "n" * 63, "n" * 63),
         GossipDelta(deltas, digests, more=True),
     ):

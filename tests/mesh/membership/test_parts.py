@@ -207,7 +207,7 @@ def test_round_trips():
 
 @pytest.mark.parametrize("config", [LAN, WAN])
 def test_presets_hold_together(config):
-    # An unanswered probe gets around a lost datagram, a relay has time to answer, and a refutation time to come.
+    # An unanswered probe gets around a lost datagram, a helper has time to answer, and a refutation time to come.
     assert config.probe_window_s / config.probe_retry_s >= 4
     assert config.probe_timeout_s < (1 - config.nack_share) * 10 * config.probe_window_s
     assert config.retransmits(10) == 8

@@ -1,4 +1,4 @@
-"""Probes: retries, relays and their answers, round trips, and what own lateness does to them."""
+"""Probes: retries, helpers and their answers, round trips, and what own lateness does to them."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def first_probe(bench, target):
             return message
 
 
-def test_silence_brings_retries_then_relays_then_suspicion():
+def test_silence_brings_retries_then_helpers_then_suspicion():
     bench = DrivenMachine(A, B, C, D, E)
     probe = first_probe(bench, A)
     effects = bench.run(LAN.probe_timeout_s * 0.9, answer=acks_of(B, C, D, E))
@@ -51,18 +51,18 @@ def test_silence_brings_retries_then_relays_then_suspicion():
     assert bench.state(A) is SUSPECT
 
 
-def test_an_ack_by_a_relay_is_as_good():
+def test_an_ack_by_a_helper_is_as_good():
     bench = DrivenMachine(A, B, C, D, E)
     probe = first_probe(bench, A)
     others = acks_of(B, C, D, E)
 
-    def relayed(peer, message):
+    def helped(peer, message):
         return ProbeAck(message.id, 0) if isinstance(message, ProbeRequest) else others(peer, message)
 
-    bench.run(LAN.probe_window_s, answer=relayed)
+    bench.run(LAN.probe_window_s, answer=helped)
     assert probe.id is not None
     assert bench.state(A) is ALIVE
-    assert bench.machine.rtt(A) is None  # a relay's answer measures nothing
+    assert bench.machine.rtt(A) is None  # a helper's answer measures nothing
 
 
 def test_an_ack_by_somebody_else_is_not():
@@ -85,7 +85,7 @@ def test_a_late_ack_still_proves_that_a_member_is_alive():
 
 
 def test_missing_nacks_worsen_local_health():
-    def silent_relays(peer, message):
+    def silent_helpers(peer, message):
         return None
 
     def nacking(peer, message):
@@ -94,7 +94,7 @@ def test_missing_nacks_worsen_local_health():
     sick, well = DrivenMachine(A, B, C, D), DrivenMachine(A, B, C, D)
     first_probe(sick, A)
     first_probe(well, A)
-    sick.run(LAN.probe_window_s, answer=silent_relays)
+    sick.run(LAN.probe_window_s, answer=silent_helpers)
     well.run(LAN.probe_window_s, answer=nacking)
     assert sick.machine._local.awareness.score(sick.now) >= LAN.indirect_probes
     assert well.machine._local.awareness.score(well.now) == 0
@@ -106,14 +106,14 @@ def test_doubt_probes_at_once():
     assert bench.do(Doubted(B)) == []
 
 
-def test_a_relay_probes_and_passes_the_answer_on():
+def test_a_helper_probes_and_passes_the_answer_on():
     bench = DrivenMachine(A, B)
     (probe,) = sent(bench.hear(A, ProbeRequest(7, B, 1, 700)), Probe, B)
     effects = bench.hear(B, ProbeAck(probe.id, 4))
     assert [(m.id, m.incarnation) for m in sent(effects, ProbeAck, A)] == [(7, 4)]
 
 
-def test_a_relay_nacks_in_time_and_may_still_ack():
+def test_a_helper_nacks_in_time_and_may_still_ack():
     bench = DrivenMachine(A, B)
     (probe,) = sent(bench.hear(A, ProbeRequest(7, B, 1, 700)), Probe, B)
     assert not sent(bench.run(0.5, answer=acks_of(A)), ProbeNack)
@@ -124,7 +124,7 @@ def test_a_relay_nacks_in_time_and_may_still_ack():
 
 
 @pytest.mark.parametrize(("target", "generation"), [(C, 1), (B, 2)])
-def test_a_relay_that_does_not_know_the_target_nacks_at_once(target, generation):
+def test_a_helper_that_does_not_know_the_target_nacks_at_once(target, generation):
     bench = DrivenMachine(A, B)
     effects = bench.hear(A, ProbeRequest(7, target, generation, 700))
     assert not sent(effects, Probe)

@@ -50,7 +50,7 @@ function absence(status, peer) {
   if (!peer.last_seen_s) return [];
   const needed = peer.needed_experts ? `, has ${peer.needed_experts} missing ${partWord(status)}s` : "";
   const models = peer.only_models?.length ? `, has the only copy of ${peer.only_models.join(", ")}` : "";
-  const relays = peer.relays_for?.length ? `, is the only way to ${peer.relays_for.join(", ")}` : "";
+  const relays = peer.gateway_for?.length ? `, is the only way to ${peer.gateway_for.join(", ")}` : "";
   const seen = ago(Math.max(0, Date.now() / 1000 - peer.last_seen_s));
   return [element("span", { text: ` last seen ${seen}${needed}${models}${relays}`, className: "muted detail" })];
 }

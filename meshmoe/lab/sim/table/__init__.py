@@ -1,6 +1,6 @@
 """Simulates one to five nodes with the real table of models.
 
-The table, switching, membership, gossip, the roster and `meshmoe.status.availability` are the real ones. Loading is a
+The table, switching, membership, gossip, the roster and `meshmoe.mesh.availability` are the real ones. Loading is a
 delay, and a simple rule stands in for custody and placement.
 
 `run_switch_seed` has users switch the model while nodes crash, pause and part, and checks these properties:

@@ -20,6 +20,7 @@ from meshmoe.lab.sim.table.clients import (
     key_of,
 )
 from meshmoe.lab.sim.table.switching import BROKEN, EXPERTS, FIRST, FLAKY, STEP_S, SwitchNode, SwitchWorld
+from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.machine import Withdraw
 from meshmoe.mesh.gossip.messages import Holdings, LocalModelInfo, LocalModels, NodeInfo, pack_bitmap
 from meshmoe.mesh.gossip.roster import Roster, Views, is_serving, runner_reports
@@ -32,7 +33,6 @@ from meshmoe.mesh.switching.target import Reason, Unloading
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import MeshState, ModelKey, ModelMemory, ModelsChangedError, Request, SharedModel
 from meshmoe.mesh.table.machine import ModelTable
-from meshmoe.status.availability import Availability, OwnState
 from meshmoe.status.context import LastContext
 
 _DRAIN_S = 15.0

@@ -17,6 +17,7 @@ from meshmoe.core.messages import Lane, Message
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.mesh.availability import Availability
 from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
 from meshmoe.mesh.custody.events import (
@@ -53,7 +54,6 @@ from meshmoe.sharing.drivers.custody.leaving import HandOverWatch
 from meshmoe.sharing.weights.reloader import Reloader, conditions_of
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
-from meshmoe.status.availability import Availability
 from meshmoe.status.schema import LeaveProgress
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded

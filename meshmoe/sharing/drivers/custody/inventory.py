@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.expert_sets import ExpertSet
+from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.network import Network
-from meshmoe.status.availability import Availability, OwnState
 
 # Log filters and dashboards select these messages by this name.
 _logger = logging.getLogger(__name__)

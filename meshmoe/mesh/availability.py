@@ -375,15 +375,15 @@ def _may_have_more(view: NodeView) -> bool:
 
 
 def start_advice(roster: Roster, views: Views, nodes: Sequence[str], *, is_one_enough: bool) -> str:
-    """Advise starting some absent members, or one of them. One that may only be cut off needs its relay first."""
-    relays = {node: roster.relays_to(NodeId(node), views) for node in nodes}
-    closed = [node for node in nodes if not relays[node] and _is_unlinked(roster, views, node)]
+    """Advise starting some absent members, or one of them. One that may only be cut off needs its gateway first."""
+    gateways = {node: roster.gateways_to(NodeId(node), views) for node in nodes}
+    closed = [node for node in nodes if not gateways[node] and _is_unlinked(roster, views, node)]
     if is_one_enough:
-        if reachable := [node for node in nodes if not relays[node] and node not in closed]:
+        if reachable := [node for node in nodes if not gateways[node] and node not in closed]:
             return f"start {' or '.join(reachable[:_NAMED_MAX])}"
-        nodes = [min(nodes, key=lambda node: (node in closed, len(relays[node])))]
-    cut_off = [node for node in nodes if relays[node]]
-    first = sorted({*nodes, *(relay for node in nodes for relay in relays[node])} - set(cut_off))
+        nodes = [min(nodes, key=lambda node: (node in closed, len(gateways[node])))]
+    cut_off = [node for node in nodes if gateways[node]]
+    first = sorted({*nodes, *(gateway for node in nodes for gateway in gateways[node])} - set(cut_off))
     advice = f"start {in_words(first)}"
     if cut_off:
         advice += f", without which {in_words(cut_off)} cannot be reached even while running"

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.dependents import Member, what_depends_on
+from meshmoe.mesh.availability import Availability, HubAccess, OwnState, SwitchOff
 from meshmoe.mesh.gossip.messages import Endpoints, NodeInfo
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.switching.target import RunnerReport
-from meshmoe.status.availability import Availability, HubAccess, OwnState, SwitchOff
 from meshmoe.status.schema import PeerStatus
 
 DIGEST = "ab" * 32
@@ -96,18 +96,18 @@ def linked_views(graph, holder):
 
 @given(links=st.sets(st.sampled_from(list(combinations("abcde", 2))), min_size=2), off=st.sampled_from("bcd"))
 @example(links={("a", "b"), ("b", "e")}, off="b")
-def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(links, off):
+def test_a_warning_and_a_refusal_name_the_gateway_whenever_the_others_fall_apart(links, off):
     graph = networkx.Graph(links)
     if not {"a", off, "e"} <= set(graph) or not networkx.is_connected(graph):
         return
     views = linked_views(graph, holder="e")
     roster = Roster("a")
     roster.observe(views, 0)
-    assert set(roster.relayed(views)) == set(networkx.articulation_points(graph))
+    assert set(roster.gateways(views)) == set(networkx.articulation_points(graph))
     peer = PeerStatus(
         node=off, state="alive", is_self=False, address="", capacity_bytes=0, held_bytes=0, experts_held=0
     )
-    peer.relays_for = roster.relayed(views).get(off, [])
+    peer.gateway_for = roster.gateways(views).get(off, [])
     warning = what_depends_on(Member(SimpleNamespace(peers=[peer]), off))
     graph.remove_node(off)
     assert ("cannot reach" in warning) == (not networkx.is_connected(graph))
@@ -117,15 +117,15 @@ def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(l
         roster.note_leave(off)
         roster.forget_leavers({name: views[name] for name in graph})  # The others are not yet known to be cut off.
         roster.forget_leavers(near)
-        assert "e" in roster.relayed(near)[off]
+        assert "e" in roster.gateways(near)[off]
         availability = Availability("a", DIGEST, {ExpertId(0, 0): 100}, "expert", roster)
         advice = str(availability.problem(near, OwnState(), 0)).partition(": start ")[2]
         named, _, cut_off = advice.partition(", without which ")
         assert off in named.replace(",", "").split()
         assert cut_off == "e cannot be reached even while running"
-        for relay in roster.absent(near):
-            if relay.node != "e":
-                roster.forget(relay.node, 1, 0)
+        for gateway in roster.absent(near):
+            if gateway.node != "e":
+                roster.forget(gateway.node, 1, 0)
         assert "open the ports of e" in str(availability.problem(near, OwnState(), 0))
 
 
