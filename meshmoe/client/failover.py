@@ -1,7 +1,7 @@
 """Moves a request to another node when its own fails.
 
 The next node gets the same request with the same seed and date, and therefore generates the same tokens. The client
-compares them with those that it has already received, and passes on only the rest.
+compares them with those that it has already received, and passes on only the rest (`meshmoe.api.replay`).
 
 The client picks a seed unless the user does. If the tokens differ, as after a switch of the model, the request fails.
 Unless nodes are named, the client asks the node at its socket for the others. It can use one on the same machine, and
@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import secrets
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 import httpx2
 import msgspec
 
+from meshmoe.api.replay import Delivered
 from meshmoe.client.answer import CONNECT_S_MAX, Endpoint, event_of, place_of, translate_errors
 from meshmoe.client.transport import transport_to
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, raise_for
@@ -29,9 +31,6 @@ from meshmoe.status import fallbacks
 
 SILENCE_S_MAX = 25.0
 """How long a node may be silent if there are others. One that works sends something at least every 15 s."""
-
-NODE_ERRORS = (MeshmoeError,)
-"""The errors after which another node may succeed, unless `is_nodes_fault` says otherwise."""
 
 LEARN_S_MAX = 2.0
 """How long to wait for a node's list of other nodes."""
@@ -155,7 +154,7 @@ class Directory[Http: (httpx2.Client, httpx2.AsyncClient)]:
     def demote(self, failed: Connection[Http]) -> None:
         """Move a node to the end of the order."""
         with self._lock:
-            _move_to_end(self.connections, failed)
+            self.connections[:] = sorted(self.connections, key=lambda connection: connection is failed)
 
     def _use(self, others: Sequence[Endpoint]) -> None:
         assert self.home is not None
@@ -168,12 +167,6 @@ class Directory[Http: (httpx2.Client, httpx2.AsyncClient)]:
             key=lambda connection: connection.place != self._home_place,
         )
         self.home.http.timeout = client_options(self.home.place, places)["timeout"]
-
-
-def _move_to_end[Http: (httpx2.Client, httpx2.AsyncClient)](
-    connections: list[Connection[Http]], last: Connection[Http]
-) -> None:
-    connections[:] = sorted(connections, key=lambda connection: connection is last)
 
 
 def _place_or_obstacle(home: Endpoint, fallback: fallbacks.Fallback) -> Endpoint | str:
@@ -196,17 +189,12 @@ def _place_or_obstacle(home: Endpoint, fallback: fallbacks.Fallback) -> Endpoint
 
 
 class Attempts[Http: (httpx2.Client, httpx2.AsyncClient)]:
-    """One request's way through the nodes. It tries each node once, and moves those that fail to the list's end.
+    """One request's way through the nodes. It tries each node once, and moves those that fail to the list's end."""
 
-    ``directory`` is where ``connections`` come from.
-    """
-
-    def __init__(self, connections: list[Connection[Http]], directory: Directory[Http] | None = None) -> None:
-        self._connections: list[Connection[Http]] = connections
-        self._untried: list[Connection[Http]] = list(connections)
-        self._directory: Directory[Http] | None = directory
-        self._home: Connection[Http] | None = directory.home if directory else None
-        self._obstacles = list(directory.obstacles if directory else ())
+    def __init__(self, directory: Directory[Http]) -> None:
+        self._directory: Directory[Http] = directory
+        self._untried: list[Connection[Http]] = list(directory.connections)
+        self._obstacles = list(directory.obstacles)
         self._errors: list[MeshmoeError] = []
 
     @property
@@ -221,8 +209,7 @@ class Attempts[Http: (httpx2.Client, httpx2.AsyncClient)]:
 
     def succeed(self) -> None:
         """Record that the current node has generated the response."""
-        if self._directory is not None:
-            self._directory.confirm(self.current)
+        self._directory.confirm(self.current)
 
     def fail(self, error: MeshmoeError) -> None:
         """Go on to the next node.
@@ -232,13 +219,9 @@ class Attempts[Http: (httpx2.Client, httpx2.AsyncClient)]:
                 any has answered, and all messages.
         """
         # The home node refuses no client, and knows the models of all nodes that it has listed.
-        if not is_nodes_fault(error) or (isinstance(error, RequestError) and self.current is self._home):
+        if not is_nodes_fault(error) or (isinstance(error, RequestError) and self.current is self._directory.home):
             raise error
-        failed = self._untried.pop(0)
-        if self._directory is None:
-            _move_to_end(self._connections, failed)
-        else:
-            self._directory.demote(failed)
+        self._directory.demote(self._untried.pop(0))
         self._errors.append(error)
         if self._untried:
             return
@@ -264,10 +247,8 @@ class Replay:
         if may_repeat:  # a chat template may print the date, and midnight may pass before the next node is asked
             today = {"date": datetime.now(UTC).date().isoformat()}
             self.body = self.body | {"meshmoe": today | body.get("meshmoe", {})}
-        self._delivered: dict[str, list[Any]] = {}
+        self._delivered = defaultdict[str, Delivered[Any]](Delivered)
         """The characters or token ids so far, by the name of their field."""
-        self._repeated: dict[str, int] = {}
-        """How many of them the current node has sent."""
         self._is_complete = False
         self._process_id = os.getpid()
 
@@ -278,7 +259,8 @@ class Replay:
 
     def restart(self) -> None:
         """Expect the response from its beginning again."""
-        self._repeated = {}
+        for delivered in self._delivered.values():
+            delivered.restart()
         self._is_complete = False
 
     def event_of(self, line: str) -> dict[str, Any] | None:
@@ -294,12 +276,12 @@ class Replay:
             delta = choice.get("delta", choice)
             for name in ("text", "content", "reasoning_content"):
                 if delta.get(name):
-                    delta[name] = "".join(self._new(name, list(delta[name])))
+                    delta[name] = "".join(self._delivered[name].add(delta[name]))
             if token_ids := choice.get("meshmoe", {}).get("token_ids"):
-                choice["meshmoe"]["token_ids"] = self._new("token_ids", token_ids)
+                choice["meshmoe"]["token_ids"] = self._delivered["token_ids"].add(token_ids)
         if "meshmoe" in event:  # the report, which ends a response
-            if any(self._repeated.get(name, 0) < len(items) for name, items in self._delivered.items()):
-                raise _diverged()
+            for delivered in self._delivered.values():
+                delivered.finish()
             self._is_complete = True
         return event
 
@@ -308,23 +290,6 @@ class Replay:
         if not self._is_complete:
             where = place.socket_path or place.base_url
             raise NoNodeError(f"the node at {where} ended the stream before the answer was complete")
-
-    def _new(self, name: str, items: list[Any]) -> list[Any]:
-        delivered = self._delivered.setdefault(name, [])
-        begin = self._repeated.get(name, 0)
-        known = delivered[begin : begin + len(items)]
-        if items[: len(known)] != known:
-            raise _diverged()
-        self._repeated[name] = begin + len(items)
-        delivered += items[len(known) :]
-        return items[len(known) :]
-
-
-def _diverged() -> MeshmoeError:
-    return MeshmoeError(
-        "the node failed, and the next one generates another response: check that both serve the same model in one "
-        "mesh, and repeat the request"
-    )
 
 
 def _open_client(place: Endpoint, places: Sequence[Endpoint]) -> httpx2.Client:
@@ -352,7 +317,7 @@ class Nodes:
     def get(self, path: str) -> bytes:
         """Return the body of the response to ``GET path``. Raises `MeshmoeError`."""
         self._directory.leave_parent()
-        attempts = Attempts(self._directory.connections, self._directory)
+        attempts = Attempts(self._directory)
         while True:
             place, http = attempts.current
             try:
@@ -363,14 +328,14 @@ class Nodes:
                 if not response.is_success:
                     raise_for(response.status_code, response.content)
                 return response.content
-            except NODE_ERRORS as error:
+            except MeshmoeError as error:
                 attempts.fail(error)
 
     def post_events(self, path: str, body: dict[str, Any]) -> Generator[dict[str, Any]]:
         """Yield the chunks of a streamed completion or chat completion with one choice. Raises `MeshmoeError`."""
         self._directory.leave_parent()
         self._learn()
-        attempts = Attempts(self._directory.connections, self._directory)
+        attempts = Attempts(self._directory)
         replay = Replay(body, may_repeat=attempts.has_others)
         while True:
             place, http = attempts.current
@@ -384,6 +349,6 @@ class Nodes:
                 replay.require_whole(place)
                 attempts.succeed()
                 return
-            except NODE_ERRORS as error:
+            except MeshmoeError as error:
                 attempts.fail(error)
                 replay.restart()

@@ -23,18 +23,9 @@ from meshmoe.client.answer import (
     status_of,
     translate_errors,
 )
-from meshmoe.client.failover import (
-    LEARN_S_MAX,
-    NODE_ERRORS,
-    Attempts,
-    Connection,
-    Directory,
-    Nodes,
-    Replay,
-    client_options,
-)
+from meshmoe.client.failover import LEARN_S_MAX, Attempts, Directory, Nodes, Replay, client_options
 from meshmoe.client.transport import async_transport_to
-from meshmoe.core.errors import raise_for
+from meshmoe.core.errors import MeshmoeError, raise_for
 from meshmoe.status import fallbacks
 from meshmoe.status.schema import NodeStatus
 
@@ -157,17 +148,7 @@ class AsyncStream:
         answer: Everything received so far. It is complete once the iteration has ended.
     """
 
-    def __init__(
-        self,
-        http: httpx2.AsyncClient,
-        place: Endpoint,
-        path: str,
-        body: dict[str, object],
-        connections: list[Connection[httpx2.AsyncClient]] | None = None,
-        directory: Directory[httpx2.AsyncClient] | None = None,
-    ) -> None:
-        """``connections`` has all nodes that may be asked, and ``directory`` updates it. Without, only ``place`` is."""
-        self._connections = connections or [Connection(place, http)]
+    def __init__(self, directory: Directory[httpx2.AsyncClient], path: str, body: dict[str, object]) -> None:
         self._directory = directory
         self._body = body
         self._path = path
@@ -175,11 +156,9 @@ class AsyncStream:
         self.answer = Answer()
 
     async def __aenter__(self) -> AsyncStream:
-        directory = self._directory
-        if directory is not None:
-            directory.leave_parent()
-            await _learn(directory)
-        self._attempts = Attempts(self._connections, directory)
+        self._directory.leave_parent()
+        await _learn(self._directory)
+        self._attempts = Attempts(self._directory)
         self._replay = Replay(self._body, may_repeat=self._attempts.has_others)
         await self._open()
         return self
@@ -189,7 +168,7 @@ class AsyncStream:
             try:
                 await self._send(*self._attempts.current)
                 return
-            except NODE_ERRORS as error:
+            except MeshmoeError as error:
                 self._attempts.fail(error)
 
     async def _send(self, place: Endpoint, http: httpx2.AsyncClient) -> None:
@@ -222,7 +201,7 @@ class AsyncStream:
                 self._replay.require_whole(place)
                 self._attempts.succeed()
                 return
-            except NODE_ERRORS as error:
+            except MeshmoeError as error:
                 await self._response.aclose()
                 self._attempts.fail(error)
             self._replay.restart()
@@ -276,7 +255,7 @@ class AsyncMesh:
     async def status(self) -> NodeStatus:
         """Return the status of the node and its view of the mesh. See `Mesh.status`."""
         self._directory.leave_parent()
-        attempts = Attempts(self._directory.connections, self._directory)
+        attempts = Attempts(self._directory)
         while True:
             place, http = attempts.current
             try:
@@ -285,13 +264,11 @@ class AsyncMesh:
                 if attempts.current is self._directory.home:
                     await _learn(self._directory)
                 return status
-            except NODE_ERRORS as error:
+            except MeshmoeError as error:
                 attempts.fail(error)
 
     def _stream(self, path: str, asked: str | Sequence[Message], options: Options) -> AsyncStream:
-        connections = self._directory.connections
-        place, http = connections[0]
-        return AsyncStream(http, place, path, body_of(path, asked, options), connections, self._directory)
+        return AsyncStream(self._directory, path, body_of(path, asked, options))
 
 
 async def _async_whole(stream: AsyncStream) -> Answer:

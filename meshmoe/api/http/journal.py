@@ -10,7 +10,6 @@ with the same seeds, and checks each token against the journal until it has caug
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -19,9 +18,10 @@ import trio
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
+from meshmoe.api.replay import Delivered
 from meshmoe.api.streaming import ChoiceEvent, Dialect
 from meshmoe.chat.origin import derived_bytes
-from meshmoe.core.errors import MeshmoeError, NotReadyError, WireError
+from meshmoe.core.errors import MeshmoeError, WireError
 from meshmoe.core.nesting import check_msgpack
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, PromptProgressEvent, TokenEvent
 from meshmoe.node.served_model import ServedModel
@@ -136,11 +136,13 @@ class Journal(NamedTuple):
         """
         copy = ExpectedModel(await self.identify(), model.context_tokens)
         digest = xxh3_64_intdigest(msgspec.msgpack.encode([generation.prompt_ids for generation in generations]))
-        sent = {choice: deque[int]() for choice in range(len(generations))}
+        sent = {choice: Delivered[int]() for choice in range(len(generations))}
         for number, call in enumerate(_take(bytearray(self.calls), _Call)):
             _repeat(call, dialect, sent)
             if number % _CALLS_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()
+        for tokens in sent.values():
+            tokens.restart()
         unfinished = [self._seeded(generations[choice], choice) for choice in sent]
         return unfinished, _JournaledDialect(dialect, Opening(dialect.media_type, copy, digest), sent)
 
@@ -152,7 +154,7 @@ class Journal(NamedTuple):
         return replace(generation, sampling=sampling)
 
 
-def _repeat(call: _Call, dialect: Dialect, sent: dict[int, deque[int]]) -> None:
+def _repeat(call: _Call, dialect: Dialect, sent: dict[int, Delivered[int]]) -> None:
     """Make a call again. Its tokens are added to ``sent``, from which the choices that it finishes are removed."""
     if call is None:
         dialect.still()
@@ -164,7 +166,7 @@ def _repeat(call: _Call, dialect: Dialect, sent: dict[int, deque[int]]) -> None:
             raise WireError("the journal of a stream does not belong to its request")
         ready.append(ChoiceEvent(one.choice, event))
         if one.token is not None:
-            sent[one.choice].append(one.token.token_id)
+            sent[one.choice].add([one.token.token_id])
         elif one.finish is not None:
             del sent[one.choice]
     dialect.stream(ready)
@@ -178,7 +180,7 @@ class _JournaledDialect(Dialect):
 
     media_type = MEDIA_TYPE.encode()
 
-    def __init__(self, inner: Dialect, opening: Opening, sent: dict[int, deque[int]]) -> None:
+    def __init__(self, inner: Dialect, opening: Opening, sent: dict[int, Delivered[int]]) -> None:
         self._inner = inner
         self._opening: Opening | None = opening
         self._sent = sent
@@ -218,11 +220,10 @@ class _JournaledDialect(Dialect):
         choice, event = item
         if isinstance(event, PromptProgressEvent):
             return choice not in self._resumed
-        if not self._sent[choice]:
-            return True
-        if not isinstance(event, TokenEvent) or event.token_id != self._sent[choice].popleft():
-            raise NotReadyError("the node that took over this response has generated other tokens: try again")
-        return False
+        if isinstance(event, TokenEvent):
+            return bool(self._sent[choice].add([event.token_id]))
+        self._sent[choice].finish()
+        return True
 
     def _entry(self, data: bytes, *, is_last: bool = False, is_retryable: bool = False) -> bytes:
         entry = Entry(data, bytes(self._calls), self._has_tokens, self._opening, is_last, is_retryable)
