@@ -31,11 +31,8 @@ ELSEWHERE = {
 """Benchmarks that other tests run."""
 
 IMPORTED_ONLY = {
-    "gpu_profile": "needs a CUDA build of torch",
-    "distributed_llama": "needs a build of that program",
     "large_machine": "runs other benchmarks, and tests/lab/bench/test_large_machine.py checks their options",
     "long_context": "needs a patched build of llama.cpp",
-    "many_threads": "compiles the library again, which takes a minute",
 }
 
 PAIR = """
@@ -52,19 +49,14 @@ domain = "python"
 """
 
 ONE_TURN = "--turns 1 --max-tokens 8"
-PLACEMENT = "meshmoe.lab.bench.placement."
 
 CASES = {
     "bench mesh": (f"--topology {{pair}} --links namespaces --adapt 0 --streams 0 {ONE_TURN}", {}),
-    "bench make-model": ("{directory}/model --experts 8", {}),
-    "bench placement": ("--quick --no-optimum", {PLACEMENT + "compare.cells": 1}),
-    "bench paper": ("--requests 1", {PLACEMENT + "paper_command.run_paper": 1}),
-    "bench paper --grid": ("--requests 1", {PLACEMENT + "paper_grid.grid_cells": 1}),
+    "bench placement": ("--quick --no-optimum", {"meshmoe.lab.bench.placement.compare.cells": 1}),
     "bench scale": (
         "--nodes 2 --copies 2 --shape 2x8x32 --idle 0.5 --max-tokens 64 --directory {directory}",
         {"meshmoe.lab.bench.servers.scale.CALM_S": 0.0},
     ),
-    "added_node": ("1", {"MESHES": 1, "TOKENS": 8, "ADAPT_S": 0.0, "NOISE": 1e9}),
     "added_node_planned": ("1 11", {"TOLERANCE": 1e9}),
     "batch_job": ("{tiny} --requests 60", {"WINDOW_S": 0.05, "PAUSE_S": 0.01, "ROUNDS": 1}),
     "chain_model": ("{directory}/model.gguf 8", {}),
@@ -76,19 +68,14 @@ CASES = {
     "group_models": ("{directory}", {}),
     "group_wire": ("", {"TURNS": 1, "EXCHANGES": 5}),
     "half_memory": ("{gguf} {llama_bench}", {}),
-    "idle": ("0.1", {"REST_S": 0.0}),
     "integer_attention": ("{texts} {tiny} --tokens 16", {}),
     "iq_formats": ("{directory} {llama_bench} IQ2_XXS", {"LAYERS": 1, "TURNS": 1}),
-    "kv_transfer": ("{bundled} --link lan --tokens 64", {}),
-    "looped_model": ("{directory}", {"INKLING_LAYERS": 4, "INKLING_EXPERTS": 8, "QWEN_LAYERS": 1, "TURNS": 1}),
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
     "model_names": ("12", {"ROUNDS": 1}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
     "one_way": ("--rate 200mbit", {"ROUNDS": 1}),
     "pipeline_limit": ("{bundled} --turns 1", {"ROWS": {"2 responses": (4, 2, 2)}}),
-    "placement_over_time": ("3", {}),
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
-    "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
     "rounding": ("{texts} {tiny}", {"WINDOWS_MAX": 1}),
     "turns": ("{directory} --layers 1 --rounds 1", {}),
     "weight_transfer": ("{directory}/model.gguf --rate 20mbit", {}),
@@ -96,10 +83,10 @@ CASES = {
 }
 """The further arguments of each benchmark, and the values of its constants. See `shrunk` for integers."""
 
-NEED_NAMESPACES = ("bench mesh", "one_way", "predicted", "weight_transfer")
+NEED_NAMESPACES = ("bench mesh", "one_way", "weight_transfer")
 NEED_LIMITS = ("compact_or_paged", "half_memory")
 CHANGE_THEIR_PROCESS = ("compact_or_paged", "group_wire", "wire")
-PRINT_NOTHING = ("bench make-model", "chain_model", "group_models")
+PRINT_NOTHING = ("chain_model", "group_models")
 
 
 def test_every_documented_benchmark_has_a_case():
@@ -201,7 +188,7 @@ def shrunk(before, value):
 
 def use_thin_models(patch):
     """Have every random model written with a small shape, in place of a published one."""
-    from meshmoe.lab.models import random_checkpoint, random_gguf
+    from meshmoe.lab.models import random_gguf
     from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms
 
     whole = GGUF_SHAPES["qwen3-30b"]
@@ -225,5 +212,3 @@ def use_thin_models(patch):
     for name, module in list(sys.modules.items()):
         if name.startswith(("meshmoe.lab.", "tests.benchmarks.")) and vars(module).get("make_random_gguf") is write:
             patch.setattr(module, "make_random_gguf", write_thin)
-    shapes = random_checkpoint.BENCH_SHAPES
-    patch.setitem(shapes, "bench-1.7b", replace(shapes["bench-1.7b"], layers=1, hidden=256, vocab=4096))

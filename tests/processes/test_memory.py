@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
-from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 from tests.processes.conftest import TOKENS
 from tests.processes.failover import PROMPTS, start, stream_all
@@ -94,7 +94,7 @@ def test_a_node_that_gets_no_more_memory(tmp_path, expected):
 @pytest.mark.soak
 def test_a_small_container_under_load(tmp_path):
     """1.5 GiB for a node that is told no sizes, of a model of 3.1 GiB; six clients of its own and two of its peer."""
-    model = make_bench_checkpoint(tmp_path / "model", BENCH_SHAPES["bench-1.7b"], tokenizer_from=bundled_model_dir())
+    model = make_bench_checkpoint(tmp_path / "model", BenchShape(), tokenizer_from=bundled_model_dir())
     written = {"small": 0, "large": 0}
 
     async def ask(node, client):

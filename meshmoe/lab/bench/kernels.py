@@ -37,12 +37,10 @@ from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.speculative import AUTO, OFF
 from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth
 from meshmoe.lab.bench.cpu.decode import resident_pool, token_bytes
-from meshmoe.lab.bench.gpu.api import Write, open_api
 from meshmoe.lab.bench.gpu.measure import differences, kv_cache_bytes, model_differences
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu, replayed_drafts
 from meshmoe.lab.bench.llama_bench import BestSpeed, LlamaRunner, RowName
 from meshmoe.lab.bench.llama_builds import LlamaBuild
-from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation.replay_drafter import HITS
 from meshmoe.lab.models.random_gguf import GgufShape, make_random_gguf
@@ -57,9 +55,6 @@ PARTS = ("bits", "whole", "long", "half")
 WRITTEN = 64
 STREAMS = ((1, 64), (1, 1000), (1, 4096), (2, 64), (4, 64), (16, 64))
 """The decode cases: the number of concurrent requests and the prompt length of each."""
-
-API_STREAMS = ((1, 64), (16, 64))
-"""The decode cases that are also measured through the API."""
 
 PROMPTS = (512, 2048, 4096, 8000)
 LONG_ROWS = (("read", 1, 16_000), ("read", 1, 32_000), ("write", 1, 32_000))
@@ -107,9 +102,7 @@ class KernelTrial:
 
 def parse_row(text: str) -> RowName:
     """Parse a case such as ``prefill:4096`` or ``decode:16x64``. Raises `ConfigError`."""
-    found = re.fullmatch(
-        r"(prefill|decode|drafts|replayed|sampled|top-p|api):(?:([1-9][0-9]?)x)?([1-9][0-9]{0,6})", text
-    )
+    found = re.fullmatch(r"(prefill|decode|drafts|replayed|sampled|top-p):(?:([1-9][0-9]?)x)?([1-9][0-9]{0,6})", text)
     if found is None or (found[1] in ("prefill", "replayed") and found[2]):
         raise ConfigError(
             f"--row: {text!r:.40} is not a row: give one such as prefill:4096 or decode:16x64, and see "
@@ -141,16 +134,15 @@ class KernelFigure(msgspec.Struct, frozen=True):
 
     Attributes:
         model: The model's file name.
-        what: ``read`` for prefill, ``write`` for greedy decode, ``api`` for that as an API client sees it,
-            ``drafts`` for that with the default speculative decoding, ``replayed`` for that with the model's own
-            drafter and recorded hits, or a key of `SAMPLING`.
+        what: ``read`` for prefill, ``write`` for greedy decode, ``drafts`` for that with the default speculative
+            decoding, ``replayed`` for that with the model's own drafter and recorded hits, or a key of `SAMPLING`.
         texts: The number of concurrent requests.
         tokens: The length of each prompt.
         rate: The total tokens/s of all requests, as the median over the turns.
         there: The share of the experts that was on the GPU. None on the CPU.
         first_s: The time until every request had its first token.
         theirs: The best speed of each other program, by its name.
-        engine: For ``api`` and sampled decode, the engine's rate of greedy decode.
+        engine: For sampled and speculative decode, the rate of greedy decode.
         threads: The number of CPU threads.
         bandwidth_share: For one request's decode on the CPU, the bytes of weights and KV cache that it reads per
             second, as a fraction of what its threads can read from memory.
@@ -176,15 +168,13 @@ class KernelFigure(msgspec.Struct, frozen=True):
             parts[0] += " on one thread" if self.threads == 1 else f" on {self.threads} threads"
         elif self.there != 1:
             parts.append(f"{self.there:.0%} of the experts on the GPU")
-        if self.engine is not None and self.what != "api":
+        if self.engine is not None:
             parts.append(f"{self.rate / self.engine:.1%} of greedy decode")
-        elif self.engine is not None:
-            parts += [f"{self.rate / self.engine:.1%} of the engine's", f"first token after {self.first_s:.3f} s"]
         if self.bandwidth_share is not None:
             parts.append(f"{self.bandwidth_share:.0%} of the memory's bandwidth")
         for project, (rate, setting) in self.theirs.items():
             parts += [f"{project} {rate:,.1f}" + (f" ({setting})" if setting else ""), f"ratio {self.rate / rate:.2f}"]
-        how = {"api": " over the API", "sampled": " at temperature 1", "top-p": " at temperature 1 with top-p 0.95"}
+        how = {"sampled": " at temperature 1", "top-p": " at temperature 1 with top-p 0.95"}
         how |= {"drafts": " with drafts", "replayed": " with replayed drafts"}
         return f"{self.model}: {what} tokens{how.get(self.what, '')}: {', '.join(parts)}"
 
@@ -204,16 +194,16 @@ class _Trial:
         self._ours = dict[RowName, float]()
         self._generated = list[int]()
 
-    async def row(self, what: str, texts: int, tokens: int, write: Write | None = None) -> KernelFigure:
-        """Measure one case, generating with ``write`` if given and otherwise the engine."""
+    async def row(self, what: str, texts: int, tokens: int) -> KernelFigure:
+        """Measure one case."""
         model = self._engine.model
         rates = list[float]()
         firsts_s = list[float]()
         vocabulary = range(3, min(model.vocabulary_size, model.tokenizer.vocab_size))
-        write = self._replay if what == "replayed" else write
         # A long prompt takes a CPU minutes, so its decode repeats cached ones. That would flatter a GPU's expert cache.
         salt = uuid4().hex if what == "write" and not model.gpus else ""
-        write = write or partial(self._write, SAMPLING.get(what, SamplingParams()), salt=salt)
+        sampling = SAMPLING.get(what, SamplingParams())
+        write = self._replay if what == "replayed" else partial(self._write, sampling, salt=salt)
         # Random weights repeat themselves, so drafts would be right far more often than for a real model.
         self._engine.backend.drafts = AUTO if what in ("read", "drafts") else OFF
         prompts = list[list[int]]()
@@ -239,7 +229,7 @@ class _Trial:
         return KernelFigure(*case, rate, there, median(firsts_s), theirs, greedy, self._threads, share)
 
     async def _replay(self, prompts: list[list[int]], written: int) -> list[list[float]]:
-        """Implement `Write` for one request whose drafts are right where a real model's were in prose."""
+        """Like `_write`, for one request whose drafts are right where a real model's were in prose."""
         backend = self._engine.backend
         backend.drafts = OFF
         await self._write(SamplingParams(), prompts, written)
@@ -254,7 +244,7 @@ class _Trial:
     async def _write(
         self, how: SamplingParams, prompts: list[list[int]], written: int, salt: str = ""
     ) -> list[list[float]]:
-        """Implement `Write` directly on the engine."""
+        """Generate so many tokens for all prompts concurrently. Returns each token's arrival time in seconds."""
         times, self._generated = await timed_tokens(self._engine, how, prompts, written, salt)
         return times
 
@@ -356,8 +346,7 @@ def _parts(trial: KernelTrial) -> dict[str, list[RowName]]:
         return [*((what, *pair) for pair in streams), *(("read", 1, tokens) for tokens in prompts)]
 
     sampled = [row for what in SAMPLING for row in rows(what, SAMPLED_STREAMS)]
-    api = rows("api", API_STREAMS)
-    parts = {"whole": [*rows("write", STREAMS, PROMPTS), *sampled, *api], "long": list[RowName](LONG_ROWS)}
+    parts = {"whole": [*rows("write", STREAMS, PROMPTS), *sampled], "long": list[RowName](LONG_ROWS)}
     parts["half"] = rows("write", PART_STREAMS, PART_PROMPTS)
     return chosen | {part: found for part, found in parts.items() if part in trial.parts}
 
@@ -410,15 +399,8 @@ def _measure(
             for row in rows:
                 if row[0] == "replayed" and not drafts_on_gpu(engine.backend):
                     tell(f"{path.stem}: no drafts are replayed, because the GPU has no MTP layer or assistant")
-                elif row[0] != "api":
+                else:
                     keep(await measured.row(*row))
-            if over_api := [row for row in rows if row[0] == "api"]:
-                async with open_api(engine) as write:
-                    try:
-                        for row in over_api:
-                            keep(await measured.row(*row, write))
-                    except ServerError as error:
-                        tell(f"{path.stem}: {error}")
 
     needed_bytes = (model.native.token_trunk_bytes if model.native else 0) + kv_bytes + pool.used_bytes // 2
     rooms = [device.free_bytes() - reserve_bytes(device) for device in model.gpus]

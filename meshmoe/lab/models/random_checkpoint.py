@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
@@ -22,12 +21,10 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
-from transformers import AutoConfig, AutoModelForCausalLM, Qwen3MoeConfig
+from transformers import AutoModelForCausalLM, Qwen3MoeConfig
 from transformers.core_model_loading import revert_weight_conversion
 
-from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import cores, memory
-from meshmoe.core.units import format_size
 from meshmoe.lab.models.tiny import byte_tokenizer
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import BUILD_LOCK
@@ -42,60 +39,9 @@ _SHARDS_MAX = 1 << 16
 """The distance between the shard seeds of consecutive model seeds, so that no two models share a shard."""
 
 
-class Shape(ABC):
-    """The architecture and sizes of a model to generate.
-
-    Attributes:
-        experts: Number of experts in each MoE layer.
-        dtype: The dtype of the weights.
-    """
-
-    experts: int
-    dtype: torch.dtype
-
-    @abstractmethod
-    def config(self) -> Any:
-        """Return the shape as a transformers configuration."""
-
-    def build(self) -> Any:
-        """Build the transformers model on the meta device, which takes no memory for weights."""
-        with BUILD_LOCK, quiet_transformers(), torch.device("meta"):
-            auto: Any = AutoModelForCausalLM
-            return auto.from_config(self.config(), dtype=self.dtype)
-
-    @property
-    def model_bytes(self) -> int:
-        """The size of all weights. The tokenizer and the file headers add about a thousandth."""
-        return sum(_size_bytes(shard) for shard in _shards(self.build()))
-
-
 @dataclass(frozen=True)
-class FamilyShape(Shape):
-    """A family's default sizes in transformers, which are those of the model that it was written for.
-
-    Attributes:
-        family: The model type.
-        experts: Number of experts per layer. Fewer make the model smaller, while a token still reads as many bytes.
-        dtype: The dtype of the weights.
-    """
-
-    family: str
-    experts: int
-    dtype: torch.dtype = torch.bfloat16
-
-    def config(self) -> Any:
-        """See `Shape`."""
-        config = AutoConfig.for_model(self.family, pad_token_id=0, bos_token_id=1, eos_token_id=2)
-        name = "n_routed_experts" if hasattr(config, "n_routed_experts") else "num_experts"
-        setattr(config, name, self.experts)
-        if kinds := getattr(config, "mlp_layer_types", None):
-            config.first_k_dense_replace = kinds.count("dense")  # as published; llama.cpp's converter needs it
-        return config
-
-
-@dataclass(frozen=True)
-class BenchShape(Shape):
-    """A ``qwen3_moe`` model. The defaults are bench-1.7b: 1.67 billion parameters, 3.1 GiB in bfloat16.
+class BenchShape:
+    """A ``qwen3_moe`` model. With the defaults, it has 1.67 billion parameters, or 3.1 GiB in bfloat16.
 
     Attributes:
         hidden: The hidden size.
@@ -125,8 +71,13 @@ class BenchShape(Shape):
     tied: bool = True
     dtype: torch.dtype = torch.bfloat16
 
-    def config(self) -> Any:
-        """See `Shape`."""
+    def build(self) -> Any:
+        """Build the transformers model on the meta device, which takes no memory for weights."""
+        with BUILD_LOCK, quiet_transformers(), torch.device("meta"):
+            auto: Any = AutoModelForCausalLM
+            return auto.from_config(self._config(), dtype=self.dtype)
+
+    def _config(self) -> Any:
         config_class: Any = Qwen3MoeConfig
         return config_class(
             vocab_size=self.vocab,
@@ -149,26 +100,9 @@ class BenchShape(Shape):
         )
 
 
-_BENCH_1_7B = BenchShape()
-
-_QWEN3_30B_A3B = BenchShape(
-    hidden=2048, layers=48, heads=32, kv_heads=4, head_dim=128, experts=128, top_k=8, expert_width=768,
-    vocab=151_936, context=40_960, tied=False,
-)  # fmt: skip
-"""The shape of Qwen3-30B-A3B, from its published configuration; 57 GiB in bfloat16."""
-
-BENCH_SHAPES: dict[str, BenchShape | FamilyShape] = {
-    "bench-1.7b": _BENCH_1_7B,
-    "qwen3-30b": _QWEN3_30B_A3B,
-    "qwen3.6-35b": FamilyShape("qwen3_5_moe_text", 256),
-    "glm-4.7-flash": FamilyShape("glm4_moe_lite", 64),
-}
-"""Keyed by the names that `meshmoe bench make-model` accepts."""
-
-
 def make_bench_checkpoint(
     directory: Path,
-    shape: Shape = _BENCH_1_7B,
+    shape: BenchShape,
     *,
     seed: int = 0,
     tokenizer_from: Path | None = None,
@@ -185,14 +119,10 @@ def make_bench_checkpoint(
 
     Returns:
         `directory`.
-
-    Raises:
-        CapacityError: The disk has too little free space. Nothing is written in that case.
     """
     directory.mkdir(parents=True, exist_ok=True)
     model = shape.build()
     shards = _shards(model)
-    _check_disk_space(directory, sum(map(_size_bytes, shards)))
     model.config.architectures = [type(model).__name__]
     model.config.dtype = shape.dtype
     model.config.save_pretrained(directory)
@@ -224,16 +154,6 @@ def make_bench_checkpoint(
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
     (directory / INDEX_FILE).write_text(json.dumps(index, indent=1, sort_keys=True))
     return directory
-
-
-def _check_disk_space(directory: Path, size_bytes: int) -> None:
-    free_bytes = shutil.disk_usage(directory).free
-    needed_bytes = size_bytes + size_bytes // 1000
-    if needed_bytes > free_bytes:
-        raise CapacityError(
-            f"{directory} has {format_size(free_bytes)} free, and the model takes {format_size(needed_bytes)}: make "
-            f"{format_size(needed_bytes - free_bytes)} free, or give another directory"
-        )
 
 
 def _shards_at_once(shard_bytes: int) -> int:

@@ -1,8 +1,8 @@
 """``meshmoe bench kernels`` for decode after a long context, on a machine that would take an hour to prefill it.
 
-``python -m tests.benchmarks.engine.long_context DIR llama-bench [THREADS [CONTEXT]]`` uses the models of
-`many_threads`. Both programs skip the prefill's arithmetic, so they attend to a KV cache of zeros. For that, llama.cpp
-needs this line at the start of ``llama_context::graph_compute``::
+``python -m tests.benchmarks.engine.long_context DIR llama-bench [THREADS [CONTEXT]]`` writes four layers of three
+architectures to DIR. Both programs skip the prefill's arithmetic, so they attend to a KV cache of zeros. For that,
+llama.cpp needs this line at the start of ``llama_context::graph_compute``::
 
     if (batched && getenv("SKIP_PREFILL")) return GGML_STATUS_SUCCESS;
 
@@ -14,6 +14,7 @@ import ctypes
 import os
 import shutil
 import sys
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from unittest.mock import patch
@@ -25,10 +26,44 @@ from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache import memory as kv_memory
 from meshmoe.lab.bench.kernels import KernelTrial, measure_kernels
 from meshmoe.lab.bench.llama_builds import find_build
+from meshmoe.lab.models.random_gguf import GGUF_SHAPES, GgufShape, _experts, _norms, make_random_gguf
 from meshmoe.native.library import ROW, Mixer
-from tests.benchmarks.engine.many_threads import models
 
+LAYERS = 4
 TURNS = 3
+
+GLM = GgufShape(
+    "deepseek2", 47, 154_880, 2048,
+    {
+        "context_length": 202_752, "attention.head_count": 20, "attention.head_count_kv": 1,
+        "attention.key_length": 576, "attention.value_length": 512, "attention.key_length_mla": 256,
+        "attention.value_length_mla": 256, "attention.q_lora_rank": 768, "attention.kv_lora_rank": 512,
+        "rope.freq_base": 1e6, "rope.dimension_count": 64, "attention.layer_norm_rms_epsilon": 1e-5,
+        "feed_forward_length": 10_240, "leading_dense_block_count": 0, "expert_count": 64, "expert_used_count": 4,
+        "expert_shared_count": 1, "expert_feed_forward_length": 1536, "expert_gating_func": 2,
+        "expert_group_count": 1, "expert_group_used_count": 1, "expert_weights_scale": 1.0,
+    },
+    {
+        "attn_q_a.weight": (768, 2048), "attn_q_b.weight": (5120, 768), "attn_kv_a_mqa.weight": (576, 2048),
+        "attn_k_b.weight": (20, 512, 192), "attn_v_b.weight": (20, 256, 512), "attn_output.weight": (2048, 5120),
+    } | _norms(attn_q_a_norm=768, attn_kv_a_norm=512),
+    {},
+    _experts(64, 1536, 2048) | _norms(attn_norm=2048, ffn_norm=2048)
+    | {"exp_probs_b.bias": (64,), "ffn_gate_shexp.weight": (1536, 2048), "ffn_up_shexp.weight": (1536, 2048),
+       "ffn_down_shexp.weight": (2048, 1536)},
+    ("Q4_0",),
+)  # fmt: skip
+SHAPES = {"glm-4.7-flash": GLM, **{name: GGUF_SHAPES[name] for name in ("qwen3.6-35b", "qwen3-30b")}}
+
+
+def models(directory):
+    """Write the files that are missing. The vocabulary shrinks with the layers, so that the head keeps its share."""
+    for name, shape in SHAPES.items():
+        path = directory / f"{name}.gguf"
+        if not path.exists():
+            vocabulary = shape.vocabulary * LAYERS // shape.layers // 256 * 256
+            make_random_gguf(path, replace(shape, vocabulary=vocabulary, mtp={}), shape.kinds[-1], LAYERS)
+        yield path
 
 
 def skipping_prefill(context):

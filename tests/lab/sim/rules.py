@@ -199,9 +199,6 @@ RULES = {
     "slow-group-gets-a-second-chance": Rule(
         "mesh/placement/group_machine.py", "min(least_s, SETTINGS.disturbance_s)", "least_s", "was_slow_once"
     ),
-    "saturated-nodes-avoid-queues": Rule(
-        "mesh/placement/cost/contention.py", "len(saturated) > 1 and not has_groups", "False", "only_saturated"
-    ),
     "member-saves-margin": Rule("mesh/placement/cost/groups.py", "(1 - SETTINGS.margin) ** added *", "", "leaves_out"),
     "leader-stays": Rule("mesh/placement/cost/groups.py", "2 if node in leaders else 1", "1", "leader_changes"),
     "members-are-alike": Rule(

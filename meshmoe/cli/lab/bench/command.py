@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,7 +13,6 @@ from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
 from meshmoe.cli.lab.bench.http import http, start
 from meshmoe.cli.lab.bench.kernels import kernels
-from meshmoe.cli.lab.bench.make_model import make_model
 from meshmoe.cli.lab.bench.scale import scale
 from meshmoe.cli.options import option
 
@@ -87,39 +85,8 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (http, start, scale, kernels, make_model, gpu_report, gpu_serve, gpu_split):
+for command in (http, start, scale, kernels, gpu_report, gpu_serve, gpu_split):
     bench.add_command(command)
-
-
-@bench.command()
-@option("--trace", default="edge-12m", help="The recorded routing to use: edge-12m, edge-28m or granite-3.1-1b-a400m.")
-def bound(trace: str) -> None:
-    """Show how far policies are from the best placement that simulated annealing finds."""
-    from meshmoe.lab.bench.placement.compare import gaps
-    from meshmoe.lab.bench.placement.tables import gap_table
-    from meshmoe.planning.recorded import load_recorded
-
-    click.echo(gap_table(list(gaps(load_recorded(trace)))))
-
-
-@bench.command()
-@option("--requests", default=15, type=click.IntRange(1), help="Requests per server.")
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
-@click.option("--sweep", is_flag=True, help="Use 4 to 256 servers, and links of 100 to 1,000 Mbit/s.")
-@click.option("--shift", is_flag=True, help="Change the tasks halfway, with and without migration.")
-@click.option("--grid", is_flag=True, help="Vary tasks, memory, links and load, to find where DanceMoE beats meshmoe.")
-@click.option(
-    "--plot", type=click.Path(dir_okay=False, path_type=Path), help="Also draw --sweep or --shift as an SVG file."
-)
-def paper(**options: Any) -> None:
-    """Simulate the experiments of the DanceMoE paper, as far as their setup is known.
-
-    Other policies run at home, where a server computes all layers of its own requests as in the paper, and also with
-    the routing of meshmoe.
-    """
-    from meshmoe.cli.lab.bench.paper import run_experiment
-
-    run_experiment(**options)
 
 
 @bench.command()

@@ -83,10 +83,9 @@ def kernels(models: tuple[Path, ...], rows: tuple[str, ...], device: str, as_jso
     \b
     Rows, where N is the length of each prompt, and RxN means R concurrent requests:
       prefill:N                one prompt
-      decode:N, decode:RxN     greedy decode; the next four take the same sizes
+      decode:N, decode:RxN     greedy decode; the next three take the same sizes
       drafts                   with speculative decoding
       sampled, top-p           at temperature 1, and with top-p 0.95 too
-      api                      as a client of the HTTP API sees it
       replayed:N               with a GPU's drafter and recorded hits
       bits                     compare a GPU with the CPU, on MODEL or else on tiny models of all families
       whole, long, half        a GPU's usual cases, those from 16,000 tokens, and those with half of the experts

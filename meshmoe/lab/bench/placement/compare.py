@@ -19,7 +19,7 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.placement.cost.inputs import HOP_S, MACHINE_KEY, Machine, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.token_time import token_times
 from meshmoe.mesh.placement.search.plan import cost_s, filled
 from meshmoe.planning.forecast import Setting, judged, placements, without_pipelines
@@ -52,8 +52,6 @@ class Shape(NamedTuple):
 
 GRANITE = "granite-3.1-1b-a400m"
 SHAPES = {GRANITE: Shape(1024, 32, 512, 3), "edge-12m": Shape(256, 32, 48, 4), "edge-28m": Shape(256, 32, 128, 4)}
-CALL_S = 2 * HOP_S
-"""The overhead of a remote call, in addition to the link's delay."""
 
 _READ_BYTES_PER_S = 10e9
 
@@ -197,7 +195,7 @@ class Gap(msgspec.Struct, frozen=True):
     tokens: int
 
 
-def gaps(recorded: Recorded, redundancies: Sequence[float] = REDUNDANCIES[:3]) -> Iterator[Gap]:
+def gaps(recorded: Recorded, redundancies: Sequence[float]) -> Iterator[Gap]:
     """Compare policies with annealing."""
     for redundancy in redundancies:
         setting = setting_of_cell(recorded, Cell(recorded.name, redundancy, "equal", "edge"))

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from meshmoe.lab.bench.placement.compare import Gap, Score
-from meshmoe.lab.bench.placement.paper import PaperScore
 from meshmoe.planning.forecast import OURS
 
 
@@ -66,27 +65,6 @@ def gap_table(gaps: Sequence[Gap]) -> str:
     """Format each policy's time relative to the best known placement."""
     rows = [[f"{gap.redundancy:g}", gap.policy, f"{gap.ratio:.3f}", f"{gap.best_ms:.2f}"] for gap in gaps]
     return table(["redundancy", "policy", "time / best known", "best known, ms/token"], rows)
-
-
-def paper_table(outcomes: Iterable[PaperScore]) -> str:
-    """Format the mean seconds per request by setting and policy, at home and with the best routing."""
-    groups: dict[tuple[str, str, str, str, str], list[PaperScore]] = defaultdict(list)
-    for one in outcomes:
-        evenness = f"{one.evenness:g}" if one.evenness else "recorded"
-        setting = (one.model, str(one.servers), f"{one.mbit_per_s}", evenness, f"{one.arrival_s:g} s")
-        groups[setting].append(one)
-    policies = list(dict.fromkeys(one.policy for members in groups.values() for one in members))
-    rows = []
-    for setting, members in groups.items():
-        cells = {one.policy: _paper_words(one) for one in members}
-        rows.append([*setting, *(cells.get(policy, "") for policy in policies)])
-    legend = "mean seconds per request: at home / with the best routing (99th percentile, first token)\n\n"
-    return legend + table(["model", "servers", "Mbit/s", "evenness", "arrivals", *policies], rows)
-
-
-def _paper_words(score: PaperScore) -> str:
-    at_home = "" if score.home_mean_s is None else f"{score.home_mean_s:.2f} / "
-    return f"{at_home}{score.mean_s:.2f} ({score.p99_s:.2f}, {score.first_mean_s:.2f})"
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

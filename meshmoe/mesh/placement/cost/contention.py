@@ -3,10 +3,6 @@
 A node batches its own requests, so it has at most one step under way and never waits for itself. A layer on a node
 waits for as many layers as other nodes' steps are expected there, as in mean value analysis. A step that waits for the
 network delays nobody. The estimate therefore changes gradually even in an overloaded mesh.
-
-A node that has requests all the time is *saturated*. Its requests avoid the work of other nodes, one by one
-(`meshmoe.mesh.placement.balance`). For a lasting load, as in ``meshmoe bench paper``, this model predicts where that
-ends: all saturated nodes choose a route in the order of their names, each with the queues that the others cause.
 """
 
 from __future__ import annotations
@@ -18,12 +14,6 @@ import numpy as np
 from meshmoe.mesh.placement.cost.inputs import Floats, Ints, MeshCosts
 from meshmoe.mesh.placement.cost.prefill import row_times
 from meshmoe.mesh.placement.cost.routing import choose_routes
-
-SATURATED_FROM = 0.75
-"""The share of the time with running requests from which a node counts as saturated."""
-
-ROUNDS = 2
-"""How often each node chooses. In the first round, it sees only the nodes before it."""
 
 _ITERATIONS = 8
 """Queues and the time that steps spend in them depend on each other, and converge within this many iterations."""
@@ -45,45 +35,30 @@ class Queues(NamedTuple):
         routes: ``[homes, layers]``, the node that computes each layer.
         token_s: ``[homes]``, the seconds per token, including the queues and the head.
         wait_s: ``[homes, nodes]``, how long a layer waits on each node.
-        avoided_s: The part of that which a home node counts when it chooses its route.
     """
 
     routes: Ints
     token_s: Floats
     wait_s: Floats
-    avoided_s: Floats
 
 
-def queues(mesh: MeshCosts, choices: RouteChoices, *, has_groups: bool = False) -> Queues:
-    """Let all nodes choose their routes. With ``has_groups`` none avoids a queue, which would hold up its group."""
+def queues(mesh: MeshCosts, choices: RouteChoices) -> Queues:
+    """Let all nodes choose their routes, and predict the queues on those."""
     nodes = len(mesh.nodes)
     work_s = mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s
     # A GPU's memory goes to the layers that it computes, so those are its fastest.
     work_s = np.where(mesh.has_gpu, np.minimum(work_s, choices.layer_s.min(axis=(0, 2))), work_s)
-    begins = mesh.model.begins
-    routes = choose_routes(range(nodes), mesh.hop_s, *choices[:3], begins)
-    avoided_s = np.zeros((nodes, nodes))
-    steps = np.zeros((nodes, nodes))  # the share of the time that each home node's step spends on each node
-    saturated = [mesh.nodes.index(name) for name in sorted(mesh.saturated.intersection(mesh.nodes))]
-    # Otherwise all busy nodes send their layers to the fastest one: test_only_saturated_nodes_avoid_each_other.
-    if len(saturated) > 1 and not has_groups:
-        for home in ROUNDS * saturated:
-            avoided_s[home] = work_s * (steps.sum(axis=0) - steps[home])
-            queued_s = choices.layer_s[home] + avoided_s[home, :, None]
-            at = slice(home, home + 1)
-            routes[at] = choose_routes([home], mesh.hop_s, queued_s[None], choices.asks[at], choices.own[at], begins)
-            token_s, spent_s = _Visits.of(mesh, choices, routes, work_s).with_waits(avoided_s)
-            steps[home] = spent_s[home] / token_s[home]
+    routes = choose_routes(range(nodes), mesh.hop_s, *choices[:3], mesh.model.begins)
     visits = _Visits.of(mesh, choices, routes, work_s)
     asked_per_s = mesh.tokens_per_s * mesh.share * _work_per_token(mesh)
-    asked_per_s[saturated] = np.inf
     wait_s = np.zeros((nodes, nodes))
     for _ in range(_ITERATIONS if asked_per_s.any() else 0):
         token_s, spent_s = visits.with_waits(wait_s)
+        # The share of the time that each home node's step spends on each node.
         steps = spent_s * np.minimum(asked_per_s, 1 / token_s)[:, None]
         wait_s = work_s * (steps.sum(axis=0) - steps)
     token_s, _ = visits.with_waits(wait_s)
-    return Queues(routes, token_s, wait_s, avoided_s)
+    return Queues(routes, token_s, wait_s)
 
 
 def _work_per_token(mesh: MeshCosts) -> float:

@@ -114,7 +114,6 @@ def mesh_of(
         wires=_wires(graph, lacks_layers),
         always_grouped=_always_grouped(graph),
         storing=those("stores_model"),
-        saturated=those("saturated"),
         slowed={name: one.slowdown for name, one in zip(names, machines, strict=True) if one.slowdown > 1},
         prefill=Prefill(prompt_rows * response_tokens, response_tokens, row_s, size_bytes * row_s, moves_kv),
         disks=DiskCosts(memory_bytes, size_bytes * disk_s, each("miss_share")) if np.isfinite(disk_s).any() else None,

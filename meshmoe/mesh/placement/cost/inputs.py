@@ -205,7 +205,6 @@ class Machine:
         cpu_row_share: With a GPU, the same as ``row_share`` for the experts in RAM.
         miss_share: What paging has cost its decode steps, relative to the cost model's estimate.
         prompt_tokens, response_tokens: The mean lengths of its requests without cached prefixes; 0 if it has had none.
-        saturated: Whether it has requests of its own nearly all the time; see `meshmoe.mesh.placement.cost.contention`.
         slowdown: How many times as long as usual it takes for now. Its speeds include that.
         moves_kv: Whether it both offers and receives KV blocks.
         gpu_layer_s: The time of a layer on the GPU beyond ``gpu_s``. A measured ``gpu_s`` includes it.
@@ -234,7 +233,6 @@ class Machine:
     miss_share: float = 1.0
     prompt_tokens: float = 0.0
     response_tokens: float = 0.0
-    saturated: bool = False
     slowdown: float = 1.0
     moves_kv: bool = True
     gpu_layer_s: float = 0.0
@@ -384,7 +382,6 @@ class MeshCosts:
             the sample stands for all nodes alike.
         demand: ``[nodes, layers, experts]``, the calls/s of each node's own requests. None if no node has any.
         storing: The nodes that can load every expert from their own disk.
-        saturated: The nodes that have requests of their own nearly all the time.
         slowed: The nodes that are slower than usual for now, each with its `Machine.slowdown`.
         prefill: The costs of prompts; None if they are not counted.
         disks: The costs of paging; None if no node can page.
@@ -415,7 +412,6 @@ class MeshCosts:
     callers: Ints | None = None
     demand: Floats | None = None
     storing: frozenset[NodeId] = frozenset()
-    saturated: frozenset[NodeId] = frozenset()
     slowed: Mapping[NodeId, float] = field(default_factory=dict)
     prefill: Prefill | None = None
     disks: DiskCosts | None = None

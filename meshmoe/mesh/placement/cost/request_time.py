@@ -103,11 +103,11 @@ def _request_times(mesh: MeshCosts, costs: LayerCosts, prompted: Sequence[int]) 
 
 
 def _decodes_as_fast(mesh: MeshCosts, costs: LayerCosts, home: int, route: Ints) -> bool:
-    """Return whether a home node's decode steps would stay on a route. A saturated node's follow the queues instead."""
+    """Return whether a home node's decode steps would stay on a route."""
     choices = costs.choices
     own = costs.own_against(home, route)
     chosen = choose_route(home, mesh.hop_s, choices.layer_s[home], choices.asks[home], own, mesh.model.begins, route)
-    return mesh.nodes[home] not in mesh.saturated and bool((chosen == route).all())
+    return bool((chosen == route).all())
 
 
 class Speeds(NamedTuple):
@@ -161,7 +161,7 @@ def _idle(mesh: MeshCosts, home: int) -> MeshCosts:
     assert mesh.prefill is not None
     prefill = mesh.prefill._replace(prompt_tokens=REPORTED_PROMPT_TOKENS)
     share = mesh.share + (np.arange(len(mesh.nodes)) == home)
-    return replace(mesh, prefill=prefill, share=share / 2, tokens_per_s=0.0, saturated=frozenset())
+    return replace(mesh, prefill=prefill, share=share / 2, tokens_per_s=0.0)
 
 
 def _speeds(mesh: MeshCosts, held: Mask, home: int) -> Speeds | None:

@@ -134,18 +134,9 @@ def token_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = No
 
 def token_times_of(mesh: MeshCosts, costs: LayerCosts) -> TokenTimes:
     """Predict the times for a placement whose layers have been priced."""
-    found = queues(mesh, costs.choices, has_groups=bool(costs.groups))
+    found = queues(mesh, costs.choices)
     layer_s = costs.time_s + (mesh.share @ found.wait_s)[:, None, None]
     return TokenTimes(found.token_s, found.routes, layer_s, groups=costs.groups)
-
-
-def queue_times(mesh: MeshCosts, held: Mask, saturated: Sequence[int]) -> Floats:
-    """Return the seconds that each home node adds to every layer on each node when it routes, as ``[homes, nodes]``.
-
-    ``saturated`` has the indices of the saturated nodes.
-    """
-    mesh = replace(mesh, saturated=frozenset(mesh.nodes[node] for node in saturated))
-    return queues(mesh, layer_costs(mesh, held, ()).choices).avoided_s
 
 
 def _simulated(mesh: MeshCosts) -> slice:
@@ -227,7 +218,7 @@ def worth(mesh: MeshCosts, held: Mask) -> list[float | None]:
 
     The value is None for a node without which some expert would have no holder.
     """
-    mesh = replace(mesh, tokens_per_s=0.0, saturated=frozenset())
+    mesh = replace(mesh, tokens_per_s=0.0)
     now_s = token_times(mesh, held).mean_s(mesh)
     found = list[float | None]()
     for node in range(len(mesh.nodes)):

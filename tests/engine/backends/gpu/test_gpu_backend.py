@@ -308,7 +308,7 @@ def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
     gpu = EmulatedGpu(1 << 30)
     small = {"WRITTEN": 4, "STREAMS": ((1, 8), (2, 8)), "PROMPTS": (16,), "PART_STREAMS": ((1, 8),), "PART_PROMPTS": ()}
     small |= {"SAMPLED_STREAMS": ((2, 8),), "LONG_ROWS": (("read", 1, 24), ("write", 1, 32_000))}
-    for name, value in {**small, "BITS_PASSES": (1, 70), "BITS_FAR": 600, "API_STREAMS": ((2, 8),)}.items():
+    for name, value in {**small, "BITS_PASSES": (1, 70), "BITS_FAR": 600}.items():
         monkeypatch.setattr(f"meshmoe.lab.bench.{'gpu.measure' if 'BITS' in name else 'kernels'}.{name}", value)
     monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.GPU_ROWS_MAX", 256)
@@ -323,13 +323,12 @@ def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
         "model: prefill of 16 tokens",
         "model: decode of 2 requests after 8 tokens at temperature 1",
         "model: decode of 2 requests after 8 tokens at temperature 1 with top-p 0.95",
-        "model: decode of 2 requests after 8 tokens over the API",
         "model",  # says that a row is beyond its context
         "model: prefill of 24 tokens",
         "model: decode of one request after 8 tokens",
     ]
-    assert [figure.there == 1 for figure in report.figures] == [True] * 7 + [False]
-    assert {figure.engine for figure in report.figures[3:6]} == {report.figures[1].rate}
+    assert [figure.there == 1 for figure in report.figures] == [True] * 6 + [False]
+    assert {figure.engine for figure in report.figures[3:5]} == {report.figures[1].rate}
     assert all(figure.rate > 0 for figure in report.figures)
 
 

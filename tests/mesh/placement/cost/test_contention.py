@@ -1,48 +1,30 @@
-"""Saturated nodes share the mesh instead of all sending their layers to its fastest node."""
+"""In a busy mesh, the steps of several nodes wait for each other where they compute on the same node."""
 
 from dataclasses import replace
 
 import numpy as np
-import pytest
 
+from meshmoe.mesh.placement.cost.contention import queues
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
-from meshmoe.mesh.placement.cost.routing import choose_route
-from meshmoe.mesh.placement.cost.token_time import layer_times, queue_times, token_times
+from meshmoe.mesh.placement.cost.token_time import layer_costs
 from tests.mesh.placement.meshes import graph_of, model_of
 
 MODEL = model_of()
 
 
-def hosts(machines, saturated):
-    """Return the node that computes each node's layers, if all of them hold the whole model."""
-    nodes = len(machines.split())
-    mesh = mesh_of(MODEL, graph_of(MODEL, machines, [1.0] * nodes, 0.3), prompt_rows=0.0)
-    held = np.ones((nodes, *MODEL.expert_bytes.shape), bool)
-    layer_s = layer_times(mesh, held).mean(axis=2)
-    found = []
-    for home, queue_s in enumerate(queue_times(mesh, held, saturated)):
-        loaded_s = layer_s + queue_s[:, None]
-        (host,) = set(choose_route(home, mesh.hop_s, loaded_s, 0 * layer_s, np.ones(12), range(12), None).tolist())
-        found.append(host)
-    planned = token_times(replace(mesh, saturated=frozenset(mesh.nodes[at] for at in saturated)), held).at
-    assert planned[:, 0].tolist() == found, "plans are priced on the routes that nodes take"
-    return found
+def queues_at(tokens_per_s, mesh, held):
+    mesh = replace(mesh, tokens_per_s=tokens_per_s)
+    return queues(mesh, layer_costs(mesh, held, ()).choices)
 
 
-@pytest.mark.parametrize(
-    ("saturated", "expected"),
-    [([], [2, 2, 2]), ([2], [2, 2, 2]), ([0, 2], [0, 2, 2]), ([0, 1, 2], [0, 1, 2])],
-)
-def test_only_saturated_nodes_avoid_each_other(saturated, expected):
-    assert hosts("mini mini desktop", saturated) == expected
-
-
-def test_a_fast_node_is_not_left_by_everyone_at_once():
-    assert hosts("mini mini desktop", [0, 1]) == [2, 1, 2]
-
-
-def test_a_much_faster_node_is_still_shared():
-    assert hosts("mini mini card", [0, 1, 2]) == [2, 2, 2]
+def test_steps_queue_at_the_node_that_all_routes_use():
+    mesh = mesh_of(MODEL, graph_of(MODEL, "mini mini desktop", [1.0] * 3, 0.3), prompt_rows=0.0)
+    held = np.ones((3, *MODEL.expert_bytes.shape), bool)
+    idle = queues_at(0.0, mesh, held)
+    busy = queues_at(1e6, mesh, held)
+    assert (busy.routes == 2).all()
+    assert not idle.wait_s.any() and not busy.wait_s[:, :2].any()
+    assert (busy.token_s > 1.5 * idle.token_s).all()
 
 
 def test_steps_that_wait_for_the_network_hardly_delay_others():
@@ -50,4 +32,4 @@ def test_steps_that_wait_for_the_network_hardly_delay_others():
     held = np.zeros((2, *MODEL.expert_bytes.shape), bool)
     held[0, :, :12] = True
     held[1, :, 12:] = True
-    assert queue_times(mesh, held, [0, 1]).max() < 0.05 * mesh.expert_s.min()
+    assert 0 < queues_at(1e6, mesh, held).wait_s.max() < 0.05 * mesh.expert_s.min()
