@@ -28,7 +28,6 @@ from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.quantization import check_old_gptq
 from meshmoe.model.formats.tensors import (
     INDEX_FILE,
-    Excerpt,
     Runs,
     TensorFiles,
     TensorSpec,
@@ -165,16 +164,6 @@ class Checkpoint(WeightSource):
                 expert_shapes(self, layer.ordinal)
             except CheckpointError as error:
                 raise CheckpointError(f"{self.origin}: {error}") from None
-
-    def excerpt(self, config: Any, keys: Mapping[str, str], tables: Mapping[str, str]) -> Checkpoint:
-        """Return another model that consists of some of this model's tensors.
-
-        Args:
-            config: The other model's configuration.
-            keys: Maps its tensor keys to this model's.
-            tables: The same for embedding tables, of which it uses the first ``config.vocab_size`` rows.
-        """
-        return self.derived(self, config, Excerpt(self._files, keys, tables, config.vocab_size))
 
     @classmethod
     def derived(cls, source: WeightSource, config: Any, files: TensorFiles) -> Checkpoint:

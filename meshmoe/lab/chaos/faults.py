@@ -101,11 +101,6 @@ class Faults:
         self._taking_away = trio.Lock()
         self.write_links()
 
-    @property
-    def links_path(self) -> Path:
-        """The topology file that all nodes read, again at every SIGHUP."""
-        return self._links_path
-
     def gone_since(self, node: str, since_s: float) -> bool:
         """Whether a node was stopped, killed or left at some time since then."""
         return node in self._down_since_s or self._down_until_s.get(node, -1.0) >= since_s

@@ -702,12 +702,6 @@ def _is_routine(before: NodeView, value: Value | None) -> bool:
     return isinstance(value, _MEASUREMENTS)
 
 
-def flipped_bits(before: bytes, after: bytes) -> Iterator[int]:
-    """Return the indices that are in only one of two bitmaps."""
-    flipped = int.from_bytes(before, "little") ^ int.from_bytes(after, "little")
-    return unpack_bitmap(flipped.to_bytes((flipped.bit_length() + 7) // 8, "little"))
-
-
 def holder_digest(nodes: Mapping[NodeId, NodeView]) -> bytes:
     """Digest of who holds what: a pure function of the nodes shown and their holdings, in whatever order they came."""
     digest = hashlib.blake2b(digest_size=16)

@@ -15,10 +15,8 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import write_whole
 from meshmoe.core.system import system
 from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles, bytes_of
-from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX, SideUnit, verify_side_unit
+from meshmoe.model.store.side_unit import SideUnit, verify_side_unit
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
-
-ENCODER_BYTES_MAX = SIDE_UNIT_BYTES_MAX
 
 ENCODER_KEY = re.compile(r"(?:^|\.)(?:visual|vision_\w+|connector|multi_modal_projector|embed_vision)\.")
 """Matches the keys of the encoder's tensors."""
