@@ -103,7 +103,7 @@ class LoadedModel:
         files: Where packed experts are stored and memory-mapped from. With None they stay in RAM, so a pool's capacity
             must not exceed it.
         mtp: The multi-token prediction layer for speculative decoding, if the checkpoint has a usable one.
-        sizes: See `meshmoe.engine.backends.base.ModelSizes`.
+        sizes: See `meshmoe.engine.backends.batch.ModelSizes`.
         sampling: The fields of `SamplingParams` that the model's authors recommend.
         never: The tokens that must never be generated, and those that must not be generated first.
         source: The weights that it was loaded from.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats

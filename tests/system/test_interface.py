@@ -153,7 +153,7 @@ def test_the_change_time_moves_when_the_modification_time_is_put_back(place):
     def write():
         with os.fdopen(system.open_to_write(place / "f"), "wb") as file:
             system.write_at(file.fileno(), b"x", 0)
-            system.set_modified(file.fileno(), 10**18)
+        os.utime(place / "f", ns=(10**18, 10**18))
         assert (place / "f").stat().st_mtime_ns == 10**18
         return system.changed_ns(place / "f")
 
@@ -180,9 +180,8 @@ def test_locks_exclude_each_other_unless_both_are_shared(place, of_directory):
 
 def test_links_need_no_privilege(place):
     (place / "target").write_bytes(ALL_BYTES)
-    assert not system.is_linked_file(place / "target")
     system.link_file(place / "link", place / "target")
-    assert system.is_linked_file(place / "link")
+    assert (place / "link").samefile(place / "target")
     assert (place / "link").read_bytes() == ALL_BYTES
     pointer = place / system.file_name("model:Q4_K_M@main")
     for directory in (place.parent, place):

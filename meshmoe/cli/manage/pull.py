@@ -293,7 +293,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
     with progress.console.status(f"looking up {name}"):  # also covers the slow imports
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.library.hub.download import look_up
+        from meshmoe.library.hub.lookup import look_up
         from meshmoe.library.hub.members import with_member
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))

@@ -209,7 +209,7 @@ def _size_on_hub(name: str, console: Console) -> str:
     with console.status(f"looking up {name}"):
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.library.hub.download import look_up
+        from meshmoe.library.hub.lookup import look_up
 
         cache_dir().mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:

@@ -193,10 +193,6 @@ class System(ABC):
         """Remove a file if it exists. It may be mapped, or open through `open_to_read`."""
 
     @abstractmethod
-    def set_modified(self, descriptor: int, at_ns: int) -> None:
-        """Set the modification time of a file that is open for writing."""
-
-    @abstractmethod
     def changed_ns(self, path: Path) -> int:
         """Return when a file's content or attributes last changed. Archives and copying tools do not set this time."""
 
@@ -224,10 +220,6 @@ class System(ABC):
     @abstractmethod
     def link_file(self, link: Path, target: Path) -> None:
         """Make a file readable under a second, new name, without copying it where the file system allows that."""
-
-    @abstractmethod
-    def is_linked_file(self, path: Path) -> bool:
-        """Return whether a file is a link as `link_file` makes them, so that writing to it would change another."""
 
     @abstractmethod
     def write_pointer(self, pointer: Path, directory: Path) -> None:

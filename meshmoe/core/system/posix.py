@@ -100,9 +100,6 @@ class Posix(System):
     def remove(self, path: Path) -> None:
         path.unlink(missing_ok=True)
 
-    def set_modified(self, descriptor: int, at_ns: int) -> None:
-        os.utime(descriptor, ns=(at_ns, at_ns))
-
     def changed_ns(self, path: Path) -> int:
         return path.stat().st_ctime_ns
 
@@ -114,9 +111,6 @@ class Posix(System):
 
     def link_file(self, link: Path, target: Path) -> None:
         link.symlink_to(target)
-
-    def is_linked_file(self, path: Path) -> bool:
-        return path.is_symlink()
 
     def write_pointer(self, pointer: Path, directory: Path) -> None:
         if pointer.is_symlink():

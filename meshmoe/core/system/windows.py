@@ -1,8 +1,7 @@
 """Windows 10 and 11.
 
-Three rules of Windows shape this file. Descriptors are in text mode unless they are opened otherwise. A file cannot be
-renamed or deleted while it is open, unless every opener has allowed that, and cannot be deleted while it is mapped.
-Symbolic links need a privilege that most users lack.
+Three rules of Windows shape this file. Descriptors are in text mode unless they are opened otherwise. An open file
+keeps its name; see `meshmoe.core.system.windows_files`. Symbolic links need a privilege that most users lack.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ import mmap
 import msvcrt
 import os
 import re
-import secrets
 import shutil
 import signal
 import socket
@@ -27,10 +25,10 @@ import stat
 import subprocess
 import time
 import winreg
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from ctypes import byref, c_void_p
-from ctypes.wintypes import DWORD, HANDLE
+from ctypes import byref
+from ctypes.wintypes import DWORD
 from functools import cache
 from pathlib import Path
 from typing import IO, NoReturn
@@ -45,26 +43,18 @@ from meshmoe.core.system.base import (
     System,
     UserDir,
 )
-
-_BUSY_S_MAX = 2.0
-"""How long to wait for a file that a virus scanner or the search indexer has opened."""
+from meshmoe.core.system.windows_access import other_users, own_sid, private_attributes
+from meshmoe.core.system.windows_files import closing_handle, open_handle, remove_file, replace_file
 
 _CLOSE_S_MAX = 30.0
 """How long logoff and shutdown are held back. After the console has closed, Windows itself allows only 5 s."""
 
-_BUSY = (win32.ERROR_ACCESS_DENIED, win32.ERROR_SHARING_VIOLATION, win32.ERROR_USER_MAPPED_FILE)
 _PIPE_CLOSED = (win32.ERROR_BROKEN_PIPE, win32.ERROR_NO_DATA, win32.ERROR_PIPE_NOT_CONNECTED)
-
-_REMOVED = ".removed-"
-"""The name prefix of a file that was still mapped when it was removed or replaced."""
 
 _POINTER = b"meshmoe pointer\n"
 
 _LOCKED_OFFSET = 1 << 62
 """Locks are mandatory, so the locked byte is far beyond the end of any file."""
-
-_TRUSTED = {"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"}
-"""SYSTEM and Administrators, who can read everything anyway, and the two placeholders for a file's owner."""
 
 _INSIDE_NAMES = re.compile(r"vEthernet \((WSL|Default Switch|nat\)|DockerNAT)")
 _INSIDE_HARDWARE = ("0A-00-27", "00-50-56-C0")
@@ -93,18 +83,18 @@ class Windows(System):
     # -- files ---------------------------------------------------------------------------------------------------------
 
     def open_to_read(self, path: Path) -> int:
-        handle = _open(path, win32.GENERIC_READ, win32.OPEN_EXISTING)
+        handle = open_handle(path, win32.GENERIC_READ, win32.OPEN_EXISTING)
         return msvcrt.open_osfhandle(handle, os.O_RDONLY | os.O_NOINHERIT)
 
     def open_to_write(self, path: Path, mode: int = 0o666) -> int:
-        security = None if mode & 0o077 else byref(_private_attributes(inherited=False))
-        handle = _open(path, win32.GENERIC_READ | win32.GENERIC_WRITE, win32.OPEN_ALWAYS, security)
+        security = None if mode & 0o077 else byref(private_attributes(inherited=False))
+        handle = open_handle(path, win32.GENERIC_READ | win32.GENERIC_WRITE, win32.OPEN_ALWAYS, security)
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
     def open_uncached(self, path: Path) -> int:
         access = win32.GENERIC_READ | win32.GENERIC_WRITE
-        security = byref(_private_attributes(inherited=False))
-        handle = _open(path, access, win32.OPEN_ALWAYS, security, win32.FILE_FLAG_NO_BUFFERING)
+        security = byref(private_attributes(inherited=False))
+        handle = open_handle(path, access, win32.OPEN_ALWAYS, security, win32.FILE_FLAG_NO_BUFFERING)
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
     def read_into_at(self, descriptor: int, out: memoryview, offset_bytes: int) -> int:
@@ -138,7 +128,7 @@ class Windows(System):
 
     def _sync_in_batch(self, path: Path) -> None:
         # Only a handle that may write can be flushed.
-        handle = _open(path, win32.GENERIC_READ | win32.GENERIC_WRITE, win32.OPEN_EXISTING)
+        handle = open_handle(path, win32.GENERIC_READ | win32.GENERIC_WRITE, win32.OPEN_EXISTING)
         with os.fdopen(msvcrt.open_osfhandle(handle, os.O_NOINHERIT), "rb") as file:
             self.sync(file.fileno())
 
@@ -146,31 +136,18 @@ class Windows(System):
         """Do nothing, because `replace` writes through."""
 
     def replace(self, source: Path, target: Path) -> None:
-        def attempt() -> None:
-            try:
-                _move(source, target)
-            except OSError as error:
-                if error.winerror not in _BUSY or not target.is_file():
-                    raise
-                _replace_open_file(source, target)
-
-        _patiently(attempt)
-        _delete_leftovers(target.parent)
+        replace_file(source, target)
 
     def remove(self, path: Path) -> None:
         if path.is_dir():
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(path))
         with suppress(FileNotFoundError):
-            _patiently(lambda: _set_aside(path))
-
-    def set_modified(self, descriptor: int, at_ns: int) -> None:
-        when = ctypes.c_int64(at_ns // 100 + win32.FILETIME_OF_1970)
-        win32.SetFileTime(msvcrt.get_osfhandle(descriptor), None, byref(when), byref(when))
+            remove_file(path)
 
     def changed_ns(self, path: Path) -> int:
         # Python's st_ctime is the creation time here.
         info = win32.BasicInfo()
-        with _closing(_open(path, win32.FILE_READ_ATTRIBUTES, win32.OPEN_EXISTING)) as handle:
+        with closing_handle(open_handle(path, win32.FILE_READ_ATTRIBUTES, win32.OPEN_EXISTING)) as handle:
             win32.GetFileInformationByHandleEx(handle, win32.FILE_BASIC_INFO, byref(info), ctypes.sizeof(info))
         changed = info.changed or max(info.written, info.created)  # FAT has no change time
         return int(changed - win32.FILETIME_OF_1970) * 100
@@ -210,9 +187,6 @@ class Windows(System):
         except OSError:  # another drive, or FAT
             shutil.copyfile(target, link)
 
-    def is_linked_file(self, path: Path) -> bool:
-        return path.is_file() and path.stat().st_nlink > 1
-
     def write_pointer(self, pointer: Path, directory: Path) -> None:
         if pointer.exists() and self.read_pointer(pointer) is None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), os.fspath(pointer))
@@ -231,28 +205,28 @@ class Windows(System):
             return
         directory.parent.mkdir(parents=True, exist_ok=True)
         try:
-            win32.CreateDirectory(os.fspath(directory), byref(_private_attributes(inherited=True)))
+            win32.CreateDirectory(os.fspath(directory), byref(private_attributes(inherited=True)))
         except FileExistsError:
             if not directory.is_dir():
                 raise
 
     def is_private(self, path: Path) -> bool:
         is_link = path.lstat().st_file_attributes & stat.FILE_ATTRIBUTE_REPARSE_POINT
-        return not is_link and not _other_users(path)
+        return not is_link and not other_users(path)
 
     def restrict_to_owner(self, path: Path) -> str | None:
-        others = _other_users(path)
+        others = other_users(path)
         if not others:
             return None
         what = win32.DACL_SECURITY_INFORMATION | win32.PROTECTED_DACL_SECURITY_INFORMATION
-        win32.SetFileSecurity(os.fspath(path), what, _private_attributes(inherited=False).descriptor)
+        win32.SetFileSecurity(os.fspath(path), what, private_attributes(inherited=False).descriptor)
         return f"access for {', '.join(sorted(others))}"
 
     def user_dir(self, kind: UserDir) -> Path:
         return Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData/Local") / "meshmoe" / kind
 
     def user_tag(self) -> str:
-        return _own_sid().rpartition("-")[2]
+        return own_sid().rpartition("-")[2]
 
     # -- memory and the machine ----------------------------------------------------------------------------------------
 
@@ -418,7 +392,7 @@ class Windows(System):
         flags = subprocess.CREATE_NEW_PROCESS_GROUP
         child = subprocess.Popen(command, stdin=stdin, stdout=log, stderr=log, env=environment, creationflags=flags)
         access = win32.PROCESS_SET_QUOTA | win32.PROCESS_TERMINATE
-        with suppress(OSError), _closing(win32.OpenProcess(access, False, child.pid)) as process:
+        with suppress(OSError), closing_handle(win32.OpenProcess(access, False, child.pid)) as process:
             win32.AssignProcessToJobObject(_job_of_children(), process)
         return child
 
@@ -491,133 +465,6 @@ def _is_readable(descriptor: int) -> bool:
     except OSError:  # the pipe has ended, or this is a file
         return True
     return bool(waiting_bytes.value)
-
-
-def _open(
-    path: Path, access: int, disposition: int, security: object = None, flags: int = win32.FILE_ATTRIBUTE_NORMAL
-) -> int:
-    """Open a file so that others may still rename and delete it. Returns its handle."""
-    try:
-        return int(win32.CreateFile(os.fspath(path), access, win32.FILE_SHARE_ALL, security, disposition, flags, None))
-    except OSError as error:
-        error.filename = os.fspath(path)
-        raise
-
-
-@contextmanager
-def _closing(handle: int) -> Iterator[int]:
-    try:
-        yield handle
-    finally:
-        win32.CloseHandle(handle)
-
-
-def _move(source: Path, target: Path) -> None:
-    flags = win32.MOVEFILE_REPLACE_EXISTING | win32.MOVEFILE_WRITE_THROUGH
-    win32.MoveFileEx(os.fspath(source), os.fspath(target), flags)
-
-
-def _replace_open_file(source: Path, target: Path) -> None:
-    """Replace a file that is in use: atomically where the file system can, and otherwise in two renames."""
-    name = os.fspath(target.absolute()).encode("utf-16-le", "surrogatepass")
-    flags = win32.FILE_RENAME_FLAG_REPLACE_IF_EXISTS | win32.FILE_RENAME_FLAG_POSIX_SEMANTICS
-    info = (
-        flags.to_bytes(8, "little") + bytes(8) + len(name).to_bytes(4, "little") + name + bytes(4)
-    )  # FILE_RENAME_INFO
-    # Opening the source first keeps the target in place if it is the source that is busy.
-    with _closing(_open(source, win32.DELETE, win32.OPEN_EXISTING)) as handle, suppress(OSError):
-        win32.SetFileInformationByHandle(handle, win32.FILE_RENAME_INFO_EX, info, len(info))
-        return
-    _set_aside(target)
-    _move(source, target)
-
-
-def _set_aside(path: Path) -> None:
-    """Free a file's name, and delete the file if possible.
-
-    Deleting alone would not do: it fails for a mapped file, and on some drives an open one keeps its name until closed.
-    """
-    aside = path.with_name(_REMOVED + secrets.token_hex(8))
-    path.rename(aside)
-    _delete_leftovers(path.parent)
-    with suppress(OSError):
-        aside.unlink()
-
-
-@cache
-def _delete_leftovers(directory: Path) -> None:
-    """Delete what earlier processes had to leave. Once per directory is enough, and listing it is slow."""
-    with suppress(OSError):
-        for removed in directory.glob(f"{_REMOVED}*"):
-            with suppress(OSError):
-                removed.unlink()
-
-
-def _patiently(attempt: Callable[[], None]) -> None:
-    """Repeat a file operation while another program holds the file."""
-    deadline_s = time.monotonic() + _BUSY_S_MAX
-    while True:
-        try:
-            return attempt()
-        except OSError as error:
-            if error.winerror not in _BUSY or time.monotonic() > deadline_s:
-                raise
-        time.sleep(0.05)
-
-
-def _sid_text(sid: int | None) -> str:
-    """Convert the address of a security identifier to its usual form, such as ``S-1-5-18``."""
-    text = c_void_p()
-    win32.ConvertSidToStringSid(sid, byref(text))
-    try:
-        return ctypes.wstring_at(text)
-    finally:
-        win32.LocalFree(text)
-
-
-@cache
-def _own_sid() -> str:
-    token = HANDLE()
-    user = ctypes.create_string_buffer(256)
-    win32.OpenProcessToken(win32.GetCurrentProcess(), win32.TOKEN_QUERY, byref(token))
-    with _closing(token.value):
-        win32.GetTokenInformation(token, win32.TOKEN_USER, user, len(user), byref(DWORD()))
-    return _sid_text(c_void_p.from_buffer(user).value)
-
-
-@cache
-def _private_attributes(*, inherited: bool) -> win32.SecurityAttributes:
-    """Return an access list with only this user in it. A directory's list is ``inherited`` by its new files."""
-    descriptor = c_void_p()
-    text = f"D:P(A;{'OICI' if inherited else ''};FA;;;{_own_sid()})"
-    win32.ConvertStringSecurityDescriptorToSecurityDescriptor(text, 1, byref(descriptor), None)
-    return win32.SecurityAttributes(ctypes.sizeof(win32.SecurityAttributes), descriptor, False)
-
-
-def _other_users(path: Path) -> set[str]:
-    """Return the users and groups that own a file or have access to it, except this user and administrators."""
-    owner = c_void_p()
-    access_list = c_void_p()
-    descriptor = c_void_p()
-    entry = c_void_p()
-    what = win32.OWNER_SECURITY_INFORMATION | win32.DACL_SECURITY_INFORMATION
-    outputs = byref(owner), None, byref(access_list), None, byref(descriptor)
-    if code := win32.GetNamedSecurityInfo(os.fspath(path), win32.SE_FILE_OBJECT, what, *outputs):
-        raise ctypes.WinError(code)
-    try:
-        if not access_list.value or not owner.value:  # FAT has neither
-            return {"everyone"}
-        found = {_sid_text(owner.value)}
-        for index in range(ctypes.c_uint16.from_address(access_list.value + 4).value):  # ACL.AceCount
-            win32.GetAce(access_list, index, byref(entry))
-            kind = ctypes.c_uint8.from_address(entry.value).value
-            if kind == win32.ACCESS_ALLOWED_ACE_TYPE:
-                found.add(_sid_text(entry.value + 8))  # ACCESS_ALLOWED_ACE.SidStart
-            elif kind != win32.ACCESS_DENIED_ACE_TYPE:
-                found.add("users who meet a condition")
-        return found - _TRUSTED - {_own_sid()}
-    finally:
-        win32.LocalFree(descriptor)
 
 
 @cache

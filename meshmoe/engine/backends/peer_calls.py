@@ -16,7 +16,7 @@ from meshmoe.engine.runtime.job import Call, CallAbandonedError, Job, JobCancell
 
 
 class BatchAbandonedError(Exception):
-    """`meshmoe.engine.backends.base.Batch.abandon` was called."""
+    """`meshmoe.engine.backends.batch.Batch.abandon` was called."""
 
 
 class DirectCaller(Protocol):

@@ -17,7 +17,8 @@ import trio
 
 from meshmoe.core.errors import OverloadedError, WireError
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.backends.base import Backend, Batch
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, KvSequence, Row

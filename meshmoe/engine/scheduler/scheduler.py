@@ -33,7 +33,8 @@ import trio
 from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError
-from meshmoe.engine.backends.base import Backend, Batch
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.fair_queue import position_among
 from meshmoe.engine.generation import GenerationEvent

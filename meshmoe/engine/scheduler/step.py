@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.runtime.job import Wakeup
 from meshmoe.engine.scheduler.request import Request

@@ -14,8 +14,8 @@ from typing import BinaryIO
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.library.hub.client import RangeReader, translate_errors
-from meshmoe.library.hub.download import fetch_one
 from meshmoe.library.hub.remote import HubFile, HubModel
+from meshmoe.library.hub.resuming import fetch_one
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.offers import RANGE_BYTES_MAX, Offer, OfferedFile
 from meshmoe.model.files import local
@@ -84,7 +84,7 @@ def with_member(model: HubModel, offer: Offer, read: ReadRange) -> HubModel | No
 
 
 def look_up_at_member(name: str, offer: Offer, read: ReadRange, directory: Path, stock: Stock) -> HubModel:
-    """Do what `meshmoe.library.hub.download.look_up` does, for a member's copy. Raises `MeshmoeError`."""
+    """Do what `meshmoe.library.hub.lookup.look_up` does, for a member's copy. Raises `MeshmoeError`."""
     origin = parse_hub_name(offer.origin)
     if origin is None or not origin.revision:
         raise CheckpointError(f"{offer.node} does not know which revision of {name} it has")

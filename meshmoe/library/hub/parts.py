@@ -17,8 +17,9 @@ from meshmoe.core.files import raise_write_error
 from meshmoe.encoders.embedding_files.directory import check_settings
 from meshmoe.encoders.embedding_files.files import EncoderSummary, summarize_encoder
 from meshmoe.library.hub.client import RangeReader, translate_errors
-from meshmoe.library.hub.download import fetch_one, look_up
+from meshmoe.library.hub.lookup import look_up
 from meshmoe.library.hub.remote import HubModel, HubTensors, TensorRange, hiding_path, open_remote, write_heads
+from meshmoe.library.hub.resuming import fetch_one
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import download_dir
 from meshmoe.model.formats.tensors import Runs

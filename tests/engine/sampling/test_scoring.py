@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.errors import RequestError
 from meshmoe.engine import validation
-from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.sampling import scoring

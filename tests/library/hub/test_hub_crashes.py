@@ -18,7 +18,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.library.hub import digests, download, remote
+from meshmoe.library.hub import digests, lookup, remote, resuming
 from meshmoe.library.places import find_model, needs_download, place_for
 from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -120,10 +120,10 @@ def test_bytes_that_were_hashed_and_then_replaced_leave_no_digest(hub: Hub, monk
     (published,) = hub.directory.iterdir()
     directory = place_for(REPO)
     directory.mkdir(parents=True)
-    model = download.look_up(REPO, None, directory)
+    model = lookup.look_up(REPO, None, directory)
     content = published.read_bytes()
-    download._part(model.files[0], directory, model.commit).write_bytes(content[:200_000].ljust(len(content) - 1))
-    monkeypatch.setattr(download, "_SEAM_BYTES", len(content))
+    resuming.part_path(model.files[0], directory, model.commit).write_bytes(content[:200_000].ljust(len(content) - 1))
+    monkeypatch.setattr(resuming, "_SEAM_BYTES", len(content))
     hub.silent_s = [0.0, 0.0, 2.0]  # the wrong bytes are hashed meanwhile
     run(REPO)
     require_right_model(hub)
@@ -200,7 +200,7 @@ class TightDisk(io.FileIO):
 @pytest.mark.slow
 def test_a_download_that_fills_the_disk_says_what_to_do_and_resumes(hub: Hub, monkeypatch) -> None:
     publish(hub, "gguf")
-    monkeypatch.setattr(download, "_Growing", type("Growing", (download._Growing, TightDisk), {}))
+    monkeypatch.setattr(resuming, "_Growing", type("Growing", (resuming._Growing, TightDisk), {}))
     monkeypatch.setattr(TightDisk, "free_bytes", 300_000)
     with pytest.raises(CheckpointError, match="No space left on device: free some space"):
         run(REPO)

@@ -10,8 +10,8 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.library.hub.download import choose_gguf
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.names import choose_gguf
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
 from tests.library.hub.hub_support import REPO, fetch, open_hub
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf

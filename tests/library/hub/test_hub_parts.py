@@ -18,7 +18,8 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.hub import client as client_module
 from meshmoe.library.hub.assembling import assemble_store
 from meshmoe.library.hub.client import RangeReader
-from meshmoe.library.hub.download import fetch, look_up
+from meshmoe.library.hub.download import fetch
+from meshmoe.library.hub.lookup import look_up
 from meshmoe.library.hub.parts import open_parts
 from meshmoe.library.hub.staging import Staging, create_staging, staging_store
 from meshmoe.library.places import list_copies

@@ -12,9 +12,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.library.hub import client, download
-from meshmoe.library.hub.download import _part, fetch_one
+from meshmoe.library.hub import client, lookup, resuming
 from meshmoe.library.hub.remote import HubFile, HubModel
+from meshmoe.library.hub.resuming import fetch_one, part_path
 
 CONTENT = random.Random(0).randbytes(5000)
 FILE = HubFile("a.gguf", len(CONTENT), hashlib.sha256(CONTENT).hexdigest())
@@ -120,14 +120,14 @@ def test_a_download_resumes_after_any_responses(server, tmp_path_factory, begun_
 
 def begin(server, directory, content, *script):
     """Leave a partial download, and return a function that resumes it."""
-    _part(FILE, directory, COMMIT).write_bytes(content)
+    part_path(FILE, directory, COMMIT).write_bytes(content)
     server.script = list(script)
     server.ranges = []
     return partial(fetch_one, HubModel("a/b", COMMIT, (FILE,), 0).reader(), FILE, directory)
 
 
 def test_an_error_page_at_the_end_of_a_broken_response_is_replaced(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(download, "_SEAM_BYTES", 100)
+    monkeypatch.setattr(resuming, "_SEAM_BYTES", 100)
     steps = []
     begin(server, tmp_path, CONTENT[:4000], "broken by a page")(steps.append)
     assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
@@ -135,11 +135,11 @@ def test_an_error_page_at_the_end_of_a_broken_response_is_replaced(server, tmp_p
 
 
 def test_earlier_bytes_are_given_up_only_when_a_second_command_fails_alike(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(download, "_SEAM_BYTES", 100)
+    monkeypatch.setattr(resuming, "_SEAM_BYTES", 100)
     resume = begin(server, tmp_path, bytes(4500))  # as after a power cut
     with pytest.raises(CheckpointError, match="arrived damaged"):
         resume()
-    assert _part(FILE, tmp_path, COMMIT).read_bytes() == bytes(4500)
+    assert part_path(FILE, tmp_path, COMMIT).read_bytes() == bytes(4500)
     resume()
     assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
 
@@ -160,7 +160,7 @@ def test_a_page_instead_of_the_list_of_files_is_blamed_on_the_proxy(server, tmp_
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{server.server_port}")
     monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", f"http://127.0.0.1:{server.server_port}")
     with pytest.raises(CheckpointError, match="proxy"):
-        download.look_up(name if "/" in name else f"ollama.com/{name}", None, tmp_path)
+        lookup.look_up(name if "/" in name else f"ollama.com/{name}", None, tmp_path)
 
 
 def test_a_proxy_that_keeps_sending_its_page_is_named(server, tmp_path):

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.library.hub.download import choose_gguf
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.names import choose_gguf
 from meshmoe.model.gguf.files import find_gguf, gguf_name
 from meshmoe.model.tokenizer import load_tokenizer
 from tests.model.gguf.gguf_variants import FIXTURES, changed

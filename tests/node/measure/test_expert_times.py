@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.node.measure import calibration

@@ -24,7 +24,8 @@ from meshmoe.core.errors import WireError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
-from meshmoe.engine.backends.base import Backend, Batch, Run
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.batch import Batch, Run
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native.bidirectional import causal_until, run_on_cpu
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from meshmoe.engine.backends.base import Run
+from meshmoe.engine.backends.batch import Run
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, KvSequence
 from meshmoe.engine.kvcache.layout import Windows

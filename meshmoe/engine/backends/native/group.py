@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerIndex, NodeName
-from meshmoe.engine.backends.base import Columns, Run, sequence_rows
+from meshmoe.engine.backends.batch import Columns, Run, sequence_rows
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX

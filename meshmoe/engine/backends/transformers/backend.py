@@ -21,7 +21,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from meshmoe.engine.backends.base import Backend, Batch, Run
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.batch import Batch, Run
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.transformers.experts import Answers, aligned, compute_layer, current_runner
 from meshmoe.engine.backends.transformers.model import TransformersModel, new_cache
