@@ -36,7 +36,6 @@ from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.checks import check_start
 from meshmoe.cli.starting.upgrades import RESTART_ADVICE
-from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.process.starting import crash_log
@@ -51,6 +50,8 @@ from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.network.addresses import everywhere, local_addresses
 from meshmoe.state.settings import DEFAULT_PORT, auto_threads_max
+from meshmoe.status.findings import findings_of
+from meshmoe.status.health import health_of
 from meshmoe.status.schema import DIRECT, NodeStatus, PeerStatus
 from meshmoe.status.slowdowns import paging_note
 
@@ -208,11 +209,12 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
             yield Finding("node", "fail", str(error))
         return
     yield _node(status)
-    yield from _coverage(status)
+    for finding in findings_of(status):
+        if finding.level != "info":
+            yield Finding(finding.topic.lower(), "note", finding.text)
     for peer in status.peers:
-        if not peer.is_self:
-            yield _peer(peer, status, ports=ports)
-    yield from _faults(status)
+        if not peer.is_self and peer.state not in ("dead", "left"):
+            yield _peer(peer, ports=ports)
 
 
 def _start(socket_path: Path, *, has_node: bool, ports: bool) -> Finding:
@@ -425,39 +427,20 @@ def _own_ports() -> Finding:
 
 def _node(status: NodeStatus) -> Finding:
     """Report the node's own answer to whether it would serve a request, which ``/health`` gives too."""
-    words = f"{status.node}, up {status.uptime_s:.0f} s,"
-    advice = ""
+    health = health_of(status)
+    advice = "add a machine, or raise --capacity" if paging_note(status) else ""
     if status.software != __version__:
         advice = f"it runs meshmoe {status.software}, this command is {__version__}: {RESTART_ADVICE}"
+    words = f"{status.node}, up {status.uptime_s:.0f} s, is {health.text}"
     if not status.serving.ready:
-        return Finding("node", "fail", f"{words} refuses requests: {status.serving.reason}", advice)
-    resting = f"; {note}" if (note := resting_note(status)) else ""
-    return Finding("node", "note" if advice else "ok", f"{words} is serving{resting}", advice)
+        return Finding("node", "fail", words, advice)
+    return Finding("node", "note" if advice or health.level != "info" else "ok", words, advice)
 
 
-def _coverage(status: NodeStatus) -> Iterator[Finding]:
-    coverage = status.coverage
-    if coverage is None:
-        return
-    words = f"{coverage.covered} of {coverage.total} {status.part}s have a holder"
-    if coverage.missing_bytes:
-        advice = f"the mesh lacks {format_size(coverage.missing_bytes)}: add a machine, or raise --capacity"
-        yield Finding("experts", "note" if status.serving.ready else "fail", words, advice)
-    elif paging := paging_note(status):
-        yield Finding("experts", "note", f"{words}; {paging}", "add a machine, or raise --capacity")
-    else:
-        yield Finding("experts", "ok" if coverage.covered == coverage.total else "note", words)
-
-
-def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
-    from meshmoe.library.dependents import Member, what_depends_on
-
+def _peer(peer: PeerStatus, *, ports: bool) -> Finding:
+    """Check the link to a running peer."""
     rtt = "" if peer.rtt_ms is None else f", {peer.rtt_ms:.1f} ms"
     words = f"{peer.state} at {peer.address}{rtt}, meshmoe {peer.software or '?'}"
-    if peer.state in ("dead", "left"):
-        loss = what_depends_on(Member(status, peer.node))
-        advice = f"{loss}: start it" if loss else "it is not running; start it again if it should be in the mesh"
-        return Finding(peer.node, "note", words, advice)
     if peer.connection not in ("", DIRECT):
         words += f"; it cannot be dialed, which does no harm (connection: {peer.connection})"
     elif ports:
@@ -471,8 +454,6 @@ def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
             return Finding(peer.node, "note", f"{words}; small packets pass, large ones get lost", advice)
     if peer.state == "suspect":
         return Finding(peer.node, "note", words, "it has not answered lately: it may be busy, asleep or unreachable")
-    if peer.software and peer.software != status.software:
-        return Finding(peer.node, "note", words, f"this node runs {status.software}: use one version everywhere")
     if peer.rtt_ms is not None and peer.rtt_ms > _RTT_MS_SLOW:
         advice = "a slow link, which delays every round trip; `--membership wan` suits it"
         return Finding(peer.node, "note", words, advice)
@@ -511,13 +492,3 @@ def loses_large_packets(address: str) -> bool:
             return True
     except OSError:  # the peer read the data and closed the connection
         return False
-
-
-def _faults(status: NodeStatus) -> Iterator[Finding]:
-    found = {name: count for name, count in status.faults.items() if count}
-    if not found:
-        return
-    listed = ", ".join(f"{name} {count}" for name, count in sorted(found.items()))
-    skewed = any("version" in name for name in found)
-    advice = "nodes with another protocol version are connecting: upgrade them, or this node" if skewed else ""
-    yield Finding("faults", "note", f"since the start: {listed}", advice)

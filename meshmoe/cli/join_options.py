@@ -111,7 +111,7 @@ def _choice_option[Command: Callable[..., Any]](
 
 
 _GROUPS: dict[str, tuple[_Decorator, ...]] = {
-    "Getting started": (
+    "Most used": (
         click.option(
             "--model",
             metavar="NAME|DIR",
@@ -132,11 +132,20 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "key or --trust-network.",
         ),
         click.option(
-            "--capacity",
+            "--memory",
             metavar="SIZE",
-            help="Memory for this node's share of the weights (experts, or slices of a dense model): a size such as "
-            "6GiB, or a fraction of them such as 40%.  [default: as much as fits in free memory]",
+            help="The most RAM for this node and all its models. It sizes them as on a machine with that much, "
+            "whatever other nodes run there, and `show`, `doctor` and `plan` judge by it. A large request waits for "
+            "memory, and gets a 429 if none is freed for 30 s.",
         ),
+        click.option(
+            "--context",
+            metavar="TOKENS",
+            help="The context to keep memory for, such as 32768 or 128k. Each machine pays for the layers that it "
+            "computes.  [default: 64k if the weights still fit, and more if memory is spare]",
+        ),
+    ),
+    "Starting": (
         click.option(
             "--name",
             metavar="NAME",
@@ -243,13 +252,6 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="A further model that requests may name, beside those from `meshmoe pull`.",
         ),
         click.option(
-            "--memory",
-            metavar="SIZE",
-            help="The most RAM for this node and all its models. It sizes them as on a machine with that much, "
-            "whatever other nodes run there, and `show`, `doctor` and `plan` judge by it. A large request waits for "
-            "memory, and gets a 429 if none is freed for 30 s.",
-        ),
-        click.option(
             "--local-memory",
             metavar="SIZE",
             help="Reserve this much memory for local models, which this node runs alone beside the mesh's model, and "
@@ -269,17 +271,17 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         ),
     ),
     "Memory and disk": (
+        click.option(
+            "--capacity",
+            metavar="SIZE",
+            help="Memory for this node's share of the weights (experts, or slices of a dense model): a size such as "
+            "6GiB, or a fraction of them such as 40%.  [default: as much as fits in free memory]",
+        ),
         _choice_option(
             "--weights",
             ["published", "8bit", "4bit"],
             help="Quantize float weights while loading them. 4bit applies to experts, and uses 8 bits for the other "
             "weights.",
-        ),
-        click.option(
-            "--context",
-            metavar="TOKENS",
-            help="The context to keep memory for, such as 32768 or 128k. Each machine pays for the layers that it "
-            "computes.  [default: 64k if the weights still fit, and more if memory is spare]",
         ),
         click.option(
             "--kv-cache",

@@ -14,7 +14,6 @@ from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.manage.served import named_or_served
 from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import showing, switch_steps
-from meshmoe.cli.views.status_summary import switch_step
 from meshmoe.core.errors import (
     CheckpointError,
     MeshmoeError,
@@ -25,6 +24,7 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import cache_dir
 from meshmoe.library.matching import Match
 from meshmoe.library.places import find_named, is_short_name
+from meshmoe.status.findings.serving import switch_step
 from meshmoe.status.schema import NodeStatus, SwitchStatus
 
 

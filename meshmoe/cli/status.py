@@ -22,7 +22,7 @@ _HELP = """Show the mesh's health, model, nodes and speed on one screen.
 
 \b
   meshmoe status                    print the summary
-  meshmoe status -v                 add latency, placement and network details
+  meshmoe status -v                 add what each machine adds, and all details
   meshmoe status --watch            keep it up to date until Ctrl-C
   meshmoe status --experts          show each expert's holders and use
   meshmoe status --graph mesh.svg   draw the mesh
@@ -34,7 +34,7 @@ that a program reads from a pipe has one, in `join_command`.
 
 
 @click.command(help=_HELP)
-@click.option("-v", "--verbose", is_flag=True, help="Add details on latency, placement, hardware and the network.")
+@click.option("-v", "--verbose", is_flag=True, help="Add details on machines, latency, placement and the network.")
 @click.option("--watch", is_flag=True, help="Update the status every second. In a pipe, print one line per second.")
 @click.option("--experts", is_flag=True, help="Show which node holds each expert and how much it is used.")
 @click.option("--graph", type=FILE, metavar="FILE", help="Draw the mesh into a .svg, .png or .dot file.")

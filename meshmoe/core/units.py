@@ -148,6 +148,11 @@ def format_time_left(left_s: float) -> str:
     return f"about {whole_s} s left" if whole_s < 100 else f"about {whole_s / 60:.0f} min left"
 
 
+def plural(count: int, noun: str) -> str:
+    """Return ``1 node`` or ``2 nodes``."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def format_age(age_s: float) -> str:
     """Write how long ago something happened: ``40 s ago``, ``5 min ago``, ``3 h ago``, ``12 days ago``."""
     for unit, unit_s, least_s in (("days", 86400, 2 * 86400), ("h", 3600, 3600), ("min", 60, 60)):

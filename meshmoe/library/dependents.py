@@ -18,14 +18,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.ids import in_words
-from meshmoe.core.units import format_size
 from meshmoe.library.history import read_history
 from meshmoe.library.matching import Copy
 from meshmoe.library.places import Note, notes_in
 from meshmoe.mesh.custody.records import decode_state
 from meshmoe.state.paths import CUSTODY_FILE, is_running
 from meshmoe.state.security import member_keys
+from meshmoe.status.findings.machines import losses_without
 from meshmoe.status.schema import NodeStatus
 
 
@@ -43,7 +42,7 @@ def what_depends_on(thing: Path | Copy | Member) -> str:
     to hand its experts over first. For files, this reads the disk.
     """
     if isinstance(thing, Member):
-        return "; ".join(_losses_without(thing))
+        return "; ".join(_losses_of(thing))
     directory = thing if isinstance(thing, Path) else thing.directory
     for note in notes_in(thing) if isinstance(thing, Path) else notes_of(thing):
         if note.digest in _needed_digests(Path(note.state_dir)):
@@ -72,7 +71,7 @@ def _needed_digests(state: Path) -> set[str]:
     return ledger.needed() | {known.ref.digest for known in history.models[-1:]}
 
 
-def _losses_without(member: Member) -> list[str]:
+def _losses_of(member: Member) -> list[str]:
     status = member.status
     peer = next((peer for peer in status.peers if peer.node == member.node), None)
     if peer is None:
@@ -80,22 +79,4 @@ def _losses_without(member: Member) -> list[str]:
     losses = []
     if peer.last_seen_s is not None and status.coverage is None and status.phase != "asleep":
         losses.append(f"{peer.node} may have weights that {status.node} needs to start")
-    if peer.needed_experts:
-        losses.append(f"{peer.node} has {peer.needed_experts:,} of the model's {status.part}s that no running node has")
-    if peer.short_bytes_without:
-        losses.append(
-            f"without {peer.node}, the others lack {format_size(peer.short_bytes_without)} of memory for the model, "
-            "so they must page it from disk or refuse requests"
-        )
-    if peer.last_seen_s is not None and peer.turn_needs:
-        losses.append(f"{peer.node} may be needed for {in_words(list(peer.turn_needs))}, which the others cannot serve")
-    elif too_large := [name for name, lack in peer.turn_needs.items() if lack == "memory"]:
-        losses.append(f"without {peer.node}, the others lack the memory for {in_words(too_large)}")
-    if peer.only_models and len(status.peers) > 1:
-        losses.append(f"only {peer.node} has {in_words(peer.only_models)}")
-    if peer.gateway_for:
-        losses.append(
-            f"without {peer.node}, {in_words(peer.gateway_for)} cannot reach all other nodes, unless another machine's "
-            "ports are opened"
-        )
-    return losses
+    return [*losses, *losses_without(status, peer, peer.node)]

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes, union
 from meshmoe.core.ids import ExpertId, NodeId, in_words
-from meshmoe.core.units import format_age, format_size
+from meshmoe.core.units import format_age, format_size, plural
 from meshmoe.mesh.gossip.roster import (
     Roster,
     Views,
@@ -356,7 +356,7 @@ class Availability:
         return self._all if record.stores_model else self._among(record.experts)
 
     def _count(self, count: int) -> str:
-        return f"{count:,} {self._part}{'' if count == 1 else 's'}"
+        return plural(count, self._part)
 
     def _amount(self, experts: ExpertSet) -> str:
         return f"{self._count(len(experts))} ({format_size(self._sizes.bytes_of(experts))})"

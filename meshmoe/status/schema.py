@@ -7,6 +7,8 @@ changes its meaning or is removed without a new ``schema`` number.
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from meshmoe.core.token import PREFIX
@@ -24,6 +26,8 @@ from meshmoe.status.weights import PlacementStatus as PlacementStatus
 from meshmoe.status.weights import TransferStatus as TransferStatus
 
 _SCHEMA = 2
+
+type Level = Literal["info", "warning", "error"]
 
 DIRECT = "direct"
 """The `PeerStatus.connection` of a peer that this node has dialed."""
@@ -446,6 +450,36 @@ class SlowdownStatus(msgspec.Struct, kw_only=True):
     left_s: int | None = None
 
 
+class HealthStatus(msgspec.Struct, kw_only=True):
+    """The verdict on the mesh, in words for people.
+
+    Attributes:
+        level: ``info`` if all is well, and ``error`` if some or all requests fail.
+        summary: The verdict with the number of running nodes, or with the reason why requests are refused.
+        text: The summary, followed by all reasons for it.
+    """
+
+    level: Level
+    summary: str
+    text: str
+
+
+class FindingStatus(msgspec.Struct):
+    """One fact about the mesh, in words for people.
+
+    Attributes:
+        topic: The label under which it is shown, such as ``Absent``.
+        text: What is the case, and what to do about it. Commands are in backticks.
+        level: ``warning`` or ``error`` if it is a problem.
+        is_detail: Whether a summary leaves it out.
+    """
+
+    topic: str
+    text: str
+    level: Level = "info"
+    is_detail: bool = False
+
+
 class SharedModelStatus(msgspec.Struct, kw_only=True):
     """A model that the mesh shares. Several of them take turns.
 
@@ -519,6 +553,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         usage_since_s: The Unix time since which that is counted.
         chats: The number of the web page's chats that this node keeps. No other node has them.
         slowdowns: Why the mesh is slow; empty if no reason is known.
+        health, findings: What the other fields say, in words. The API adds them (`meshmoe.status.findings`).
     """
 
     node: str
@@ -562,6 +597,8 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     usage_since_s: int = 0
     chats: int = 0
     slowdowns: list[SlowdownStatus] = []
+    health: HealthStatus | None = None
+    findings: list[FindingStatus] = []
     schema: int = _SCHEMA
 
     @property

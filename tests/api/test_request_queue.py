@@ -56,7 +56,7 @@ async def test_a_batch_of_200_is_answered_and_counted_once_for_its_key(tiny, tmp
                 assert (usage_of(node, "anna").requests, usage_of(node, "anna").prompt_tokens) == (200, prompt_tokens)
             metrics = (await (at_a if place == "peer" else tcp).get("/metrics")).text
         assert 'meshmoe_key_tokens_total{key="anna",kind="completion"} 400.0' in metrics
-        assert "anna: 200 requests" in "\n".join(line.plain for line in summary_lines(a.status(), 100))
+        assert "anna: 200 requests" in "\n".join(line.plain for line in summary_lines(a.status(), 100, verbose=True))
     assert caplog.text.count("/v1/completions for anna: ") == 200
     assert "confidence" not in caplog.text + metrics
 

@@ -75,6 +75,8 @@ class ThreeNodes(ScriptedService):
             rule="exchange", plan_version=4, quiet=True, settled=1, decision_ms_max=2.0, exchanges=[_EXCHANGE]
         )
         assert status.coverage is not None
+        status.coverage.covered = status.coverage.total
+        status.custody = None
         status.coverage.holders_by_layer = [[[0], [0, 1], [1], [2]], [[0], [0], [1, 2], []]]
         return status
 

@@ -187,7 +187,7 @@ def test_many_tabs_work_and_share_their_chats(opened, tmp_path):
         answered(first, "one")
         tabs = [opened(first.url, beside=first) for _ in range(8)]
         for tab in tabs:
-            expect(tab.locator("#state")).to_contain_text("serving")
+            expect(tab.locator("#state")).to_contain_text(" up")
         answered(tabs[-1], "two")
         expect(first.locator(".answer")).to_have_count(2)
         answered(first, "three")

@@ -128,8 +128,8 @@ def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
 
 
 def _serving(alive: int) -> re.Pattern[str]:
-    """Match the page's state with so many nodes alive. It says "slowly" while other programs keep the CPU busy."""
-    return re.compile(rf"^\s*serving( slowly)?, {alive} of 3 nodes\s*$")
+    """Match the page's state with so many nodes alive. It is "slow" while other programs keep the CPU busy."""
+    return re.compile(rf"^\s*(healthy( but slow)?|degraded but serving): {alive} of 3 nodes up\s*$")
 
 
 def _url(mesh: LocalMesh) -> str:

@@ -19,6 +19,7 @@ from meshmoe.library.matching import Copy, Names
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.node.local.directory import ModelDirectory
+from meshmoe.status.progress import MeshProgress
 from meshmoe.status.schema import SharedModelStatus, SwitchStatus
 from tests.browser.support import assert_accessible, card, limit, send
 from tests.docs.machine import Machine
@@ -218,17 +219,20 @@ def test_every_tab_shows_the_progress_of_a_switch_and_nothing_that_is_untrue_mea
     status = table.status
     table.stored.append(files("org/big"))
     amounts = {"done_bytes": 1 << 20, "total_bytes": 4 << 20, "waiting_for": ["b"]}
+    amounts["progress"] = MeshProgress(done_bytes=1 << 20, left_bytes=3 << 20)
     status.switch = SwitchStatus(model="big", previous="edge-12m", by="b", stage="preparing", **amounts)
     page.get_by_role("link", name="Models").click()
     expect(card(page, "org/big").locator(".step")).to_have_text("Copying to the other nodes: 1 MiB of 4 MiB")
     page.get_by_role("link", name="Mesh", exact=True).click()
-    expect(page.locator("#switch")).to_have_text("Switching to big. Copying to the other nodes (b): 1 MiB of 4 MiB")
+    expect(page.locator("#switch")).to_have_text(
+        "Switching to big: copying it to the other nodes (1.00 MiB of 4.00 MiB)"
+    )
     assert_accessible(page)
-    status.switch = replace(status.switch, stage="draining", total_bytes=0)
+    status.switch = replace(status.switch, stage="draining", total_bytes=0, progress=None)
     status.serving = replace(status.serving, ready=False, reason="the mesh is switching")
-    expect(page.locator("#switch")).to_contain_text("Waiting for running requests (b)")
+    expect(page.locator("#switch")).to_contain_text("waiting for requests to finish on b")
     expect(page.locator("#mesh-models .place").first).to_have_text("Shared by the mesh · loaded")
-    for line in ("#model-line", "#legend", "#agreement"):
+    for line in ("#model-line", "#legend", "#placement"):
         expect(page.locator(line)).to_be_hidden()
     status.switch = replace(status.switch, stage="held")
     expect(page.locator("#switch")).to_be_hidden()

@@ -15,7 +15,7 @@ from playwright.sync_api import expect
 
 from meshmoe.chat.content import IMAGE
 from meshmoe.chat.images import PreparedImage
-from meshmoe.status.slowdowns import find_slowdowns
+from meshmoe.status.weights import MoveStatus
 from tests.api.scripted import tokenizer
 from tests.api.serving import Served
 from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, png, send, url_of
@@ -23,7 +23,7 @@ from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of
 
 def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     page = opened(url)
-    expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+    expect(page.locator("#state")).to_have_text("healthy: 3 of 3 nodes up")
     expect(page.locator("#prompt")).to_be_focused()
     expect(page.locator("#graph")).to_be_hidden()
     page.locator("#state").click()
@@ -32,19 +32,21 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#graph canvas").first).to_be_visible()
     expect(page.locator("#nodes")).to_contain_text("500 Mbit/s")
     expect(page.locator("#mesh-models tbody td")).to_contain_text(["Org/Vectors", "embeddings", "On c", "3 MiB"])
-    expect(page.locator("#groups li")).to_contain_text(["b (40 %) compute layers 0-1 as a group, 1.50×", "2.5 s", "c:"])
-    expect(page.locator("#groups .word-warn")).to_have_text("No tensor parallelism with c: open TCP port 7")
+    expect(page.locator("#health")).to_have_text("The mesh is healthy: 3 of 3 nodes up, the whole model is loaded.")
+    expect(page.locator("#machines li")).to_contain_text(["b (40%) compute layers 0-1 in parallel, 1.50x", "2.5 s"])
+    expect(page.locator("#problems .word-warn")).to_have_text("no tensor parallelism with c: open TCP port 7")
     expect(page.locator("#legend")).to_contain_text("1 missing")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")
     expect(page.locator("#figure-drafts")).to_have_text("40 % of drafts accepted")
     expect(page.locator("#moving")).to_contain_text("expert 1/2 from b-with-a-longer-name, fetching")
-    expect(page.locator("#moved")).to_contain_text("expert 1/1 taken from b-with-a-longer-name")
-    expect(page.locator("#moved")).to_contain_text(
-        "plan 4 with b: this node adds 2 experts and drops 1, saves 1.23 ms/token, 3 MiB"
-    )
-    expect(page.locator("#agreement")).to_have_text(
-        "placement follows plan 4 (no better plan found); waiting for updates from c"
+    expect(page.locator("#placement li")).to_contain_text(
+        [
+            "changing: copying 2 experts",
+            "version 4, no better placement found",
+            "plan 4 with b adds 2 experts here and drops 1, saves 1.23 ms/token, moves 3.00 MiB",
+            "expert 1/1 taken from b-with-a-longer-name",
+        ]
     )
     expect(page.locator("#charts")).to_contain_text("up to 7.00")
     shown = page.evaluate("document.querySelector('.chart .line').getAttribute('d').length")
@@ -57,10 +59,10 @@ def test_a_node_that_dies_turns_and_one_that_comes_appears(url: str, opened: Ope
     expect(page.locator("#nodes tbody tr").nth(2)).to_contain_text("alive")
     service.states["c"] = "dead"
     expect(page.locator("#nodes tbody tr").nth(2)).to_contain_text("dead")
-    expect(page.locator("#state")).to_have_text("serving, 2 of 3 nodes")
+    expect(page.locator("#state")).to_have_text("degraded but serving: 2 of 3 nodes up")
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("c dead"))
     service.states["c"] = "alive"
-    expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+    expect(page.locator("#state")).to_have_text("healthy: 3 of 3 nodes up")
 
 
 @pytest.mark.parametrize(("mode", "given"), [("continue", "Once upon a time"), ("chat", "What is a mesh?")])
@@ -362,12 +364,12 @@ def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_p
         assert served.addresses.http is not None
         port = served.addresses.http[1]
         page = opened(f"http://127.0.0.1:{port}/#mesh")
-        expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+        expect(page.locator("#state")).to_have_text("healthy: 3 of 3 nodes up")
     expect(page.locator("#state")).to_contain_text("the node does not answer")
     expect(page.locator("#lost")).to_contain_text("a does not answer: run “meshmoe start”")
     expect(page.locator("#nodes td:nth-child(2)")).to_have_text(["dead", "unknown", "unknown"])
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", port)):
-        expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+        expect(page.locator("#state")).to_have_text("healthy: 3 of 3 nodes up")
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports refused connections
 
 
@@ -443,16 +445,14 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     assert status.coverage is not None
     status.coverage.holders_by_layer = [[[0], [0, 1], [1, 2]]] * 30
     status.coverage.paged_bytes = 61 << 20
-    status.slowdowns = find_slowdowns(status)
     status.serving.decode_tokens_per_s, status.serving.tokens_per_s_now = 34.2, 0.676
     for peer in status.peers:
-        peer.layers, peer.saves_ms = "0-3, 5-11, 14-29 (67% of each)", None
+        peer.layers = "0-3, 5-11, 14-29 (67% of each)"
     service.status = lambda: status  # type: ignore[method-assign]
     page = opened(f"{url}#mesh", viewport={"width": 1440, "height": 900})
     expect(page.locator("#figure-speed")).to_have_text("34.2")
-    expect(page.locator("#state")).to_have_text("serving from disk, 3 of 3 nodes")
-    expect(page.locator("#slowdowns")).to_contain_text("61.0 MiB of memory is missing")
-    expect(page.locator("#nodes td:nth-child(3) .detail")).to_have_text(["only holder of 30", "", ""])
+    expect(page.locator("#state")).to_have_text("degraded but serving: 3 of 3 nodes up")
+    expect(page.locator("#health")).to_contain_text("61.0 MiB of memory is missing")
     assert page.locator("#heat").evaluate("map => map.clientHeight") == 320
     for width in (1440, 1200, 1000, 700):
         page.set_viewport_size({"width": width, "height": 900})
@@ -500,22 +500,22 @@ def test_a_sleeping_mesh_that_lacks_a_node_is_red_and_names_it(url, opened, serv
     status.peers[0] = replace(status.peers[0], layers="0-1", switch_off="service")
     service.status = lambda: status
     page = opened(f"{url}#mesh")
-    expect(page.locator("#state.good")).to_have_text("ready, 3 of 3 nodes")
+    expect(page.locator("#state.good")).to_have_text("healthy: 3 of 3 nodes up")
     expect(page.locator("#nodes tbody tr").first).to_contain_text(re.compile("4 in layers 0-1.*no service"))
     status.serving = replace(status.serving, ready=False, reason="start laptop")
-    expect(page.locator("#state.bad")).to_have_text("start laptop")
+    expect(page.locator("#state.bad")).to_have_text("not serving: start laptop")
 
 
 @pytest.mark.slow
-def test_the_mesh_view_says_what_each_machine_adds_and_what_the_last_move_saved(url, opened):
-    status = httpx2.get(f"{url}mesh/status").json()
-    status["peers"][1]["adds"] = "makes decode 2.4× as fast"
-    status["placement"]["last_move"] = {"at_s": 0, "text": "saves 14 ms per token"}
+def test_the_mesh_view_says_what_each_machine_adds_and_what_the_last_move_saved(url, opened, service):
+    status = service.status()
+    status.peers[1].adds = "makes decode 2.4× as fast"
+    status.placement.last_move = MoveStatus(at_s=0, text="saves 14 ms per token")
+    service.status = lambda: status
     page = opened(url)
-    page.route("**/mesh/status", lambda route: route.fulfill(json=status))
     page.locator("#state").click()
-    expect(page.locator("#adds li")).to_have_text(["b makes decode 2.4× as fast"])
-    expect(page.locator("#last-move")).to_have_text(re.compile("Last move, .* ago: saves 14 ms per token"))
+    expect(page.locator("#machines li").first).to_have_text("Machines b makes decode 2.4× as fast")
+    expect(page.locator("#placement")).to_contain_text(re.compile("Last move .* ago: saves 14 ms per token"))
 
 
 @pytest.mark.slow

@@ -165,5 +165,5 @@ def test_shared_models_have_one_card_while_they_wait_sleep_or_lack_a_machine(ope
     expect(place("Tiny")).to_contain_text("Shared by the mesh · unavailable without laptop")
     expect(place("Night")).to_contain_text("Shared by the mesh · unavailable without laptop")
     page.get_by_role("link", name="Mesh", exact=True).click()
-    expect(page.locator("#absent")).to_contain_text("laptop is absent: start laptop, with “meshmoe start” there.")
+    expect(page.locator("#problems")).to_contain_text("start laptop, with “meshmoe start” there.")
     opened.hosts.clear()

@@ -117,7 +117,7 @@ def test_a_wrong_key_gets_the_form_again_and_a_right_one_serves_all_tabs(opened,
             expect(page.locator("#key")).to_be_focused()
         sign_in(page, f" {API_KEY} ")
         expect(page.locator("#key-form")).to_be_hidden()
-        expect(opened(url_of(served), beside=page).locator("#state")).to_contain_text("serving")
+        expect(opened(url_of(served), beside=page).locator("#state")).to_contain_text(" up")
 
 
 def test_the_chats_and_the_key_of_the_earlier_release_are_taken_over_whole(opened, tmp_path):
@@ -261,7 +261,7 @@ def test_signing_out_clears_the_drafts_and_ends_the_access_of_this_browser_only(
 def test_a_link_that_has_been_used_says_so(opened, tmp_path):
     with node(tmp_path) as served:
         link = link_of(served)
-        expect(opened(link).locator("#state")).to_contain_text("serving")
+        expect(opened(link).locator("#state")).to_contain_text(" up")
         late = opened(link)
         expect(late.locator("#state")).to_have_text(
             "this link has been used or has expired: run `meshmoe open` for a new one"

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -56,7 +57,7 @@ def test_it_fails_exactly_when_the_node_refuses_requests(served, invoke, monkeyp
     result = invoke("doctor", "--no-ports", "--json")
     with served.client() as client:
         assert result.exit_code == (client.get("/health").status_code != 200) == (problem is not None)
-    assert str(problem or "is serving") in findings(result)["node"]["text"]
+    assert (f"is not serving: {problem}" if problem else "is degraded but serving") in findings(result)["node"]["text"]
 
 
 def test_a_node_that_is_still_starting_fails(invoke, tmp_path: Path) -> None:
@@ -127,8 +128,8 @@ def test_what_a_mesh_lacks_is_said(served: Served, invoke: Callable[..., Result]
     result = invoke("doctor", "--no-ports", "--json")
     found = findings(result)
     assert result.exit_code == 1
-    assert found["experts"]["state"] == "fail"
-    assert "2.00 MiB" in found["experts"]["advice"]
+    assert found["node"]["state"] == "fail"
+    assert "is not serving: the mesh cannot hold the whole model" in found["node"]["text"]
     assert found["b-with-a-longer-name"]["state"] == "note"
     assert "not answered" in found["b-with-a-longer-name"]["advice"]
     assert found["faults"]["text"] == "since the start: timeouts 2"
@@ -146,13 +147,13 @@ def test_version_skew_is_said(
 
     monkeypatch.setattr(service, "status", skewed)
     found = findings(invoke("doctor", "--no-ports", "--json"))
-    assert "one version everywhere" in found["b-with-a-longer-name"]["advice"]
-    assert "upgrade" in found["faults"]["advice"]
+    assert re.match("b-with-a-longer-name runs an older .*one version everywhere", found["warning"]["text"])
+    assert "upgrade" in found["faults"]["text"]
 
 
 def test_for_people(served: Served, invoke: Callable[..., Result]) -> None:
     lines = invoke("doctor", "--no-ports").stdout.splitlines()
-    assert any(line.startswith("note  experts: 7 of 8") for line in lines)
+    assert any(line.startswith("note  node: a, up ") for line in lines)
 
 
 def test_a_full_disk_and_a_wrong_clock(

@@ -74,7 +74,7 @@ def steady(shown, root):
 def outline(status):
     """Reduce a status to the first words of the lines that it always has. The machine's load decides the rest."""
     assert max(map(len, status.splitlines())) <= COLUMNS
-    starts = re.findall(r"^(?:Mesh +\w+|Model|Requests|[* ] \w+)", status, re.MULTILINE)
+    starts = re.findall(r"^(?:Mesh +\w+|Model|Speed|[* ] \w+)", status, re.MULTILINE)
     return "".join(f"{start} …\n" for start in starts)
 
 

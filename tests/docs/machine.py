@@ -17,7 +17,7 @@ from tests.transport.support import free_port
 WAIT_S_MAX = 600.0
 PAGES_PORT = "11434"
 
-_MOVING = re.compile(r"^Placement|\bloading\b", re.MULTILINE)
+_MOVING = re.compile(r'"topic":"Placement"|"cause":"loading"')
 
 
 class Machine:
@@ -83,7 +83,8 @@ class Machine:
         deadline_s = time.monotonic() + WAIT_S_MAX
         while True:
             text = forked.run(["status"], self.environment, WAIT_S_MAX).stdout
-            if all(phrase in " ".join(text.split()) for phrase in phrases) and not _MOVING.search(text):
+            is_shown = all(phrase in " ".join(text.split()) for phrase in phrases) and "loading" not in text.split()
+            if is_shown and not _MOVING.search(forked.run(["status", "--json"], self.environment, WAIT_S_MAX).stdout):
                 return text
             assert time.monotonic() < deadline_s, text
             time.sleep(3.0)

@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.state.paths import CUSTODY_FILE, ROSTER_FILE
+from meshmoe.status.findings import findings_of
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import GREEDY, open_test_mesh, written
 
@@ -22,8 +22,8 @@ def row(node, name):
     return next((peer for peer in node.status().peers if peer.node == name), None)
 
 
-def screen(node):
-    return " ".join(" ".join(line.plain for line in summary_lines(node.status(), 80)).split())
+def findings(node):
+    return " ".join(f"{finding.topic} {finding.text}" for finding in findings_of(node.status()))
 
 
 async def restart_without_claims(mesh, node, peers=()):
@@ -42,7 +42,7 @@ async def test_after_a_power_cut_everything_names_the_machine_that_is_still_off(
         await until(lambda: "cellar" in attic.network.peers.roster.records)
         await until(lambda: row(attic, "cellar").switch_off == "service")
         assert row(attic, "attic").switch_off in ("nothing", "speed")
-        assert "Keep on cellar: the others cannot hold the model; add a machine" in screen(attic)
+        assert "Keep on cellar: the others cannot hold the model; add a machine" in findings(attic)
         digest = cellar.status().model.digest
         await mesh.remove(attic)
         await mesh.remove(cellar)
@@ -54,7 +54,7 @@ async def test_after_a_power_cut_everything_names_the_machine_that_is_still_off(
         reason = "only cellar (last seen "
         assert not status.serving.ready and reason in status.serving.reason
         assert row(attic, "cellar").needed_experts == status.custody.absent_total > 0
-        assert "Absent cellar, last seen" in screen(attic)
+        assert "Absent cellar, last seen" in findings(attic)
         for response in (await client.get("/health"), await client.post("/v1/completions", json={"prompt": "The"})):
             assert response.status_code == 503 and reason in response.text
         assert "meshmoe_ready 0.0" in (await client.get("/metrics")).text

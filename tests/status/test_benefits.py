@@ -5,9 +5,9 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.mesh.gossip.messages import PlanMove
 from meshmoe.status.benefits import add_benefits, describe_move
+from meshmoe.status.findings import findings_of
 from meshmoe.status.weights import MoveStatus, PlacementStatus
 from tests.api.scripted import ScriptedService
 
@@ -72,9 +72,9 @@ def test_what_a_move_saves(move, text):
     assert describe_move(move) == text
 
 
-def test_the_summary_has_both_without_verbose():
+def test_the_findings_have_both():
     status = mesh(HALVES, short_bytes_without=6 << 30)
     status.placement.last_move = MoveStatus(at_s=int(time.time()) - 200, text="saves much")
-    lines = [line.plain for line in summary_lines(status, 80)]
-    assert "          b adds 6.00 GiB that the model needs" in lines
-    assert any(line.startswith("Last move 3 min") and line.endswith("saves much") for line in lines)
+    found = [(finding.topic, finding.text) for finding in findings_of(status)]
+    assert ("Machines", "b adds 6.00 GiB that the model needs") in found
+    assert ("Last move", "3 min ago: saves much") in found

@@ -2,12 +2,12 @@
 
 import pytest
 
-from meshmoe.cli.views.connections import describe_connections
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.network.reachability import firewall_advice
 from meshmoe.status.connections import add_connections
+from meshmoe.status.findings.machines import describe_connections
 from meshmoe.status.schema import PeerStatus
 
 

@@ -51,6 +51,7 @@ from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
+from meshmoe.status.findings import with_findings
 from meshmoe.status.schema import LeaveProgress, LocalModelStatus, NodeStatus
 
 
@@ -493,7 +494,7 @@ class StatusFeed:
         """Return the status, at most `SHARED_S` old."""
         now_s = trio.current_time()
         if self._status is None or now_s >= self._due_s:
-            self._status = self._service.status()
+            self._status = with_findings(self._service.status())
             self._due_s = now_s + SHARED_S
         return self._status
 

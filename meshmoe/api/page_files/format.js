@@ -24,14 +24,6 @@ export function duration(seconds) {
   return `${three(seconds * 1e6)} µs`;
 }
 
-export function ago(seconds) {
-  const whole = Math.round(seconds);
-  if (whole < 60) return `${whole} s ago`;
-  if (whole < 3600) return `${Math.floor(whole / 60)} min ago`;
-  if (whole < 172800) return `${Math.floor(whole / 3600)} h ago`;
-  return `${Math.floor(whole / 86400)} days ago`;
-}
-
 export function percent(share) {
   return `${Math.round(share * 100)} %`;
 }
@@ -107,8 +99,8 @@ export function colour(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 }
 
-/** Why a node that takes requests has no shared model in memory, by its phase. */
-export const RESTING = { idle: "no model is shared, and models are loaded on request", asleep: "asleep until a request needs it" };
+/** The phases in which a node takes requests, but has no shared model in memory. */
+export const RESTING = new Set(["idle", "asleep"]);
 
 export const GONE = new Set(["dead", "left"]);
 

@@ -7,7 +7,7 @@ import { Catalog, isSwitching } from "./catalog.js";
 import { Chat } from "./chat/chat.js";
 import { History } from "./chat/history.js";
 import { follow, isUnreachable, reason } from "./feed.js";
-import { RESTING, sentence, setText } from "./format.js";
+import { sentence, setText } from "./format.js";
 import { showMesh } from "./mesh/mesh.js";
 import { Models } from "./models.js";
 
@@ -113,16 +113,8 @@ function showState() {
 
 /** Return the mesh's health as one line, and whether that is good, a warning or bad. */
 function health(status) {
-  const { peers, serving, slowdowns, coverage, phase } = status;
-  const nodes = `${peers.filter((peer) => peer.state === "alive").length} of ${peers.length} ${peers.length > 1 ? "nodes" : "node"}`;
-  const isComplete = coverage && coverage.covered === coverage.total; // then loading only adds copies
-  const slowly = slowdowns.some(({ cause }) => cause === "paging") ? "from disk" : "slowly";
   if (isSwitching(status)) return [`switching to ${status.switch.model}`, "warn"];
-  if (!serving.ready) return [serving.reason || phase, "bad"];
-  if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
-  if (phase !== "serving" && !(phase in RESTING)) return [`loading the model, ${nodes}`, "warn"];
-  if (phase in RESTING) return [`ready, ${nodes}`, "good"];
-  return [`serving, ${nodes}`, "good"];
+  return [status.health.summary, { info: "good", warning: "warn", error: "bad" }[status.health.level]];
 }
 
 const askForStatus = follow({ status: showStatus, lost: showFailure, pauseMs: () => (viewNow() === "mesh" ? 1000 : 2000) });

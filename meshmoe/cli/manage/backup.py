@@ -33,6 +33,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import forget_settings, settings_path, settings_text
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
+from meshmoe.core.units import plural
 from meshmoe.library.created import CreatedModel, read_created, record_path
 from meshmoe.library.places import own_models_dir
 from meshmoe.mesh.admission.api_keys import KeyRecord, KeyTable
@@ -87,7 +88,7 @@ def backup(file: Path, state: Path | None, socket_path: Path) -> None:
     with _new_backup(Path(os.path.realpath(file))) as database:
         chats = save_chats(state, database)
         if chats["damaged"] and file.exists():
-            what = f"{state} has {_counted(chats['damaged'], 'damaged chat')}, which {file} may still have whole"
+            what = f"{state} has {plural(chats['damaged'], 'damaged chat')}, which {file} may still have whole"
             raise MeshmoeError(f"{what}, so that backup is unchanged: give another file")
         saved = _collect(state)  # after the chats, so that it has the key of each
         if file.exists() and not (chats["copied"] or saved.keys or saved.presets or saved.terminal_chats):
@@ -124,7 +125,7 @@ def restore(file: Path, state: Path | None, socket_path: Path) -> None:
     added, left_out = _restore_settings(saved.settings)
     click.echo(f"restored {_summary(keys_count, chats_count, presets_count, added)}, for the node in {state}")
     if chats["present"]:
-        click.echo(f"kept this machine's version of {_counted(chats['present'], 'chat')}")
+        click.echo(f"kept this machine's version of {plural(chats['present'], 'chat')}")
     if left_out:
         click.echo(f"kept this machine's settings for {', '.join(left_out)}")
     if keys_count:
@@ -141,17 +142,13 @@ def _running_state(socket_path: Path) -> Path | None:
 
 
 def _summary(keys: int, chats: int, presets: int, settings: int) -> str:
-    *first, last = map(_counted, (keys, chats, presets, settings), ("key", "chat", "preset", "setting"))
+    *first, last = map(plural, (keys, chats, presets, settings), ("key", "chat", "preset", "setting"))
     return in_words([", ".join(first), last])
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _report_damage(chats: Counter[Outcome], place: Path) -> None:
     if chats["damaged"]:
-        what = f"left out {_counted(chats['damaged'], 'chat')} because of damage in {place}"
+        what = f"left out {plural(chats['damaged'], 'chat')} because of damage in {place}"
         raise MeshmoeError(f"{what}: an older backup may have what is missing")
 
 

@@ -13,9 +13,10 @@ import msgspec
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
-from meshmoe.cli.views.status_summary import cell, table
+from meshmoe.cli.views.layout import cell, table
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import in_words
+from meshmoe.core.units import plural
 from meshmoe.mesh.admission.status import KeyStatus
 
 
@@ -119,7 +120,7 @@ def _change_chats(socket_path: Path, name: str, method: str) -> None:
 
 
 def _chats(counts: dict[str, int]) -> str:
-    return in_words([f"{count:,} chat{'' if count == 1 else 's'} on {node}" for node, count in sorted(counts.items())])
+    return in_words([f"{plural(count, 'chat')} on {node}" for node, count in sorted(counts.items())])
 
 
 def _path(name: str) -> str:

@@ -17,7 +17,7 @@ from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import PATH, socket_option
 from meshmoe.cli.starting.upgrades import warn_about_node
-from meshmoe.cli.views.status_summary import Row, cell, table
+from meshmoe.cli.views.layout import Row, cell, table
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError, RequestError
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system

@@ -11,7 +11,7 @@ from rich.console import Console, RenderableType
 from rich.text import Text
 
 from meshmoe.cli.views.drawing import PALETTE
-from meshmoe.cli.views.status_summary import resting_note
+from meshmoe.status.health import resting_note
 from meshmoe.status.schema import NodeStatus
 
 _GAP_EVERY = 8

@@ -7,6 +7,7 @@ import time
 import msgspec
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.status.findings import with_findings
 from meshmoe.status.schema import NodeStatus
 from tests.api.serving import Served
 
@@ -14,7 +15,7 @@ from tests.api.serving import Served
 def test_status_is_the_nodes_own(served: Served) -> None:
     with served.client() as client:
         body = client.get("/mesh/status").content
-    assert msgspec.json.decode(body, type=NodeStatus) == served.service.status()
+    assert msgspec.json.decode(body, type=NodeStatus) == with_findings(served.service.status())
     assert json.loads(body)["schema"] == 2
 
 

@@ -46,7 +46,7 @@ def test_whole_first_then_patches(served: Served) -> None:
         served.service.faults["timeouts"] = 7
         for name, patch in events:
             assert name == "patch"
-            assert len(json.dumps(patch)) < 100  # not the whole status again
+            assert len(json.dumps({**patch, "findings": None})) < 100  # not the whole status again
             apply_patch(shown, patch)
             if shown["faults"]["timeouts"] == 7:
                 break

@@ -14,9 +14,11 @@ from rich.console import Console
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.views import status_view
+from meshmoe.cli.views.status_details import detail_lines, format_long_duration
 from meshmoe.cli.views.status_summary import summary_lines
-from meshmoe.cli.views.status_view import format_long_duration, show_status
+from meshmoe.cli.views.status_view import show_status
 from meshmoe.core.ids import in_runs
+from meshmoe.status.findings import with_findings
 from meshmoe.status.groups import GroupsStatus, GroupStatus
 from meshmoe.status.schema import (
     AgreementStatus,
@@ -28,6 +30,7 @@ from meshmoe.status.schema import (
     ServingStatus,
     WaitStatus,
 )
+from meshmoe.status.usage import KeyUsageStatus
 from meshmoe.status.weights import RequestRoutes, RouteStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
@@ -38,7 +41,7 @@ type Invoke = Callable[..., Result]
 def test_json_is_the_schema_as_it_is(served: Served, invoke: Invoke) -> None:
     result = invoke("status", "--json")
     assert result.exit_code == 0
-    assert msgspec.json.decode(result.stdout, type=NodeStatus) == served.service.status()
+    assert msgspec.json.decode(result.stdout, type=NodeStatus) == with_findings(served.service.status())
     assert json.loads(result.stdout)["schema"] == 2
 
 
@@ -46,17 +49,13 @@ def test_the_summary(served: Served, invoke: Invoke) -> None:
     assert invoke("status").stdout.splitlines() == [
         "Mesh      degraded but serving: 1 of 2 nodes up; 1 expert lost (requests that",
         "          need one fail); b-with-a-longer-name is not responding",
-        "Model     edge-12m (22.0 MiB, 2 MoE layers, context 512 tokens)",
+        "Model     edge-12m (22.0 MiB, context 512 tokens)",
         "Speed     first token in 12.5 ms",
-        "Requests  0 running, 0 queued, 0 finished, 0 failed (on this node)",
-        "Placement changing: copying 2 experts from b and b-with-a-longer-name; handing 1",
-        "          expert over to b-with-a-longer-name",
         "",
         "  NODE                  STATE    DEVICE    WEIGHTS  LAYERS         PING",
         "* a                     alive    unknown  8.00 MiB  50% of 0-1        -",
         "  b-with-a-longer-name  suspect  unknown  6.00 MiB  38% of 0-1  1.25 ms",
-        "",
-        "* is this node. The option -v shows the details.",
+        "* is this node. The option -v shows more.",
     ]
 
 
@@ -77,10 +76,12 @@ def test_details_are_under_verbose(served: Served, invoke: Invoke) -> None:
         "777",
         "50% of 2.00 MiB",
         "25% of 4.00 MiB",
-        "Faults    timeouts 2",
+        "Faults    since the start: timeouts 2",
+        "0 running, 0 queued, 0 finished, 0 failed, 0 cancelled (on this node)",
+        "Placement changing: copying 2 experts from b and b-with-a-longer-name; handing 1",
         "2.50 tokens per pass, 40% of draft tokens accepted",
         "time to first token: median 12.5 ms, p99 250 ms",
-        "1 min 15 s ago: expert 0/3 given to b-with-a-longer-name",
+        "1 min ago: expert 0/3 given to b-with-a-longer-name",
         "expert 1/1 taken from b-with-a-longer-name",
     ):
         assert words in result.stdout, words
@@ -147,7 +148,7 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
         "Waiting   5 s for layers 4-7 from b",
         "version 7, no better placement found",
         "predicts 12.5 ms/token",
-        "2 h 5 min ago: plan 7 with b adds 2 experts here and drops 1, saves 1.23 ms/token, moves 3.00 MiB in 250 ms",
+        "2 h ago: plan 7 with b adds 2 experts here and drops 1, saves 1.23 ms/token, moves 3.00 MiB in 250 ms",
         "4,096 tokens ran with layers 4-7 on b, because it is long; then on this node in a group with b",
         "not encrypted",
     ):
@@ -202,7 +203,7 @@ def test_unified_memory_is_not_shown_twice(monkeypatch: pytest.MonkeyPatch) -> N
     status = healthy(3)
     for peer, own_bytes in zip(status.peers[1:], (0, 64 << 30), strict=True):
         peer.gpu_name, peer.gpu_memory_bytes, peer.gpu_unified_bytes = "8060S", own_bytes + (32 << 30), 32 << 30
-    rows = shown(monkeypatch, status, 80).splitlines()[7:9]
+    rows = shown(monkeypatch, status, 80).splitlines()[6:8]
     assert [row.split()[3] for row in rows] == ["shared", "64.0"]
 
 
@@ -213,13 +214,13 @@ def test_devices_memory_and_layers_of_eight_nodes(monkeypatch: pytest.MonkeyPatc
     status.coverage.covered = status.coverage.total
     lines = shown(monkeypatch, status, 80).splitlines()
     assert lines[0] == "Mesh      healthy: 8 of 8 nodes up, the whole model is loaded"
-    assert lines[5:9] == [
+    assert lines[4:8] == [
         "  NODE    STATE  DEVICE             VRAM       RAM   WEIGHTS  LAYERS",
         "* node-0  alive  CPU, 16 cores         -  64.0 GiB  8.00 MiB  0-3",
         "  node-1  alive  RTX 4090       24.0 GiB  64.0 GiB  6.00 MiB  4-7 + 25% of 8",
         "  node-2  alive  CPU, 16 cores         -  64.0 GiB  6.00 MiB  8-11",
     ]
-    assert lines[13].startswith("  node-7")
+    assert lines[12].startswith("  node-7")
 
 
 @pytest.mark.parametrize("width", [120, 80, 60, 45])
@@ -231,9 +232,9 @@ def test_a_large_mesh_fits_on_one_screen_and_shows_who_is_down(monkeypatch: pyte
     lines = shown(monkeypatch, status, width).splitlines()
     assert len(lines) == 23
     assert max(map(len, lines)) <= width
-    assert lines[-4].split()[:2] == ["node-39", "dead"]
+    assert lines[-3].split()[:2] == ["node-39", "dead"]
     listed = sum("alive  " in line for line in lines)
-    assert lines[-3] == f"... and {39 - listed} more ({39 - listed} alive)"
+    assert lines[-2] == f"... and {39 - listed} more ({39 - listed} alive)"
     assert max(map(len, shown(monkeypatch, status, width, verbose=True).splitlines())) <= width
 
 
@@ -304,18 +305,49 @@ def summary_of(status: NodeStatus) -> str:
     return " ".join(" ".join(line.plain for line in summary_lines(status, 80)).split())
 
 
-def test_groups_and_blocked_ports_are_in_the_summary_and_other_reasons_in_the_details(capsys) -> None:
+def details_of(status: NodeStatus) -> str:
+    return " ".join(" ".join(line.plain for line in detail_lines(status, 80, 80)).split())
+
+
+def test_blocked_ports_are_in_the_summary_and_groups_and_other_reasons_in_the_details() -> None:
     reasons = {"c": "no connection to c: open TCP port 7", "d": "predicted 0.80×"}
     group = GroupStatus(["a", "b"], "0-47", [0.6, 0.4], 1.5)
     groups = GroupsStatus(groups=[group], waited_s=2.5, failures=1, reasons=reasons, blocked=["c"])
     status = replace(ScriptedService().status(), groups=groups)
-    summary = summary_of(status)
-    assert "Groups a and b compute layers 0-47 in parallel, 1.50x one node's speed" in summary
-    assert "open TCP port 7" in summary and "predicted" not in summary
-    show_status(status, verbose=True)
-    details = capsys.readouterr().out
-    for words in ("a 60%, b 40%", "2.5 s sending and waiting", "1 group ended", "none with d: predicted 0.80"):
-        assert words in details
+    assert "open TCP port 7" in summary_of(status)
+    assert "predicted" not in summary_of(status)
+    for words in (
+        "Groups a (60%) and b (40%) compute layers 0-47 in parallel, 1.50x one node's speed",
+        "2.5 s sending and waiting",
+        "1 group ended",
+        "no tensor parallelism with d: predicted 0.80",
+    ):
+        assert words in details_of(status)
+
+
+@pytest.mark.parametrize("phase", ["serving", "asleep"])
+@pytest.mark.parametrize("name", ["small", "unsloth/Qwen3.6-35B-A3B-GGUF:UD-Q4_K_M"])
+def test_a_healthy_mesh_of_three_takes_twelve_lines_whatever_it_does(phase, name):
+    status = replace(healthy(3), phase=phase, transfers=ScriptedService().status().transfers, encoders={"e": "native"})
+    status.model = replace(status.model, name=name, context_tokens=93_408, model_context_tokens=262_144)
+    status.coverage.covered = status.coverage.total
+    status.serving = replace(status.serving, active=8, decode_tokens_per_s=112.5, tokens_per_s_now=640.5)
+    status.groups = GroupsStatus(groups=[GroupStatus(["node-0", "node-2"], "0-3", [0.6, 0.4], 1.5)])
+    usage = KeyUsageStatus(name="", running=1, waiting=0, requests=5, prompt_tokens=100, completion_tokens=100)
+    status.usage = [replace(usage, name=f"key-{number}") for number in range(8)]
+    stored = LocalModelStatus(name="Org/Small", node="node-1", kind="generate", size_bytes=1, modified_s=0, stamp="")
+    status.local_models = [replace(stored, name=f"Org/Small-{number}", memory_bytes=1) for number in range(4)]
+    for peer in status.peers:
+        peer.adds = "adds 6.00 GiB that the model needs"
+        peer.switch_off = "service"
+        peer.switch_off_note = "the others cannot hold the model"
+        peer.dials_out_only = not peer.is_self
+    lines = summary_lines(status, 80)
+    assert lines[0].plain.startswith("Mesh      healthy: 3 of 3 nodes up")
+    assert len(lines) <= 12
+    verbose = " ".join(line.plain for line in summary_lines(status, 80, verbose=True)) + details_of(status)
+    for words in ("key-7: 1 running", "Org/Small-3", "node-2 adds", "Keep on node-0", "dial out", "in parallel"):
+        assert words in verbose
 
 
 def test_loading_is_named_with_the_time_left() -> None:
@@ -360,16 +392,5 @@ def test_paging_from_disk_is_not_healthy() -> None:
 def test_a_local_model_is_loaded_only_where_it_is() -> None:
     stored = LocalModelStatus(name="Org/Small", node="b", kind="generate", size_bytes=1, modified_s=0, stamp="")
     status = replace(ScriptedService().status(), local_models=[stored, replace(stored, node="a", memory_bytes=1)])
-    assert "Org/Small (loaded on a; stored on b)" in summary_of(status)
-
-
-def test_an_only_holder_is_one_that_no_other_node_replicates() -> None:
-    status = ScriptedService().status()
-    assert status.coverage is not None
-    status.coverage.holders_by_layer = [[[0], [0, 1], [0]], [[0, 1], []]]
-    reasons = [status_view.format_placement_reason(peer, status) for peer in status.peers]
-    assert reasons == ["only holder of 2 experts", ""]
-    status.peers[1].saves_ms = 37_000.0
-    assert status_view.format_placement_reason(status.peers[1], status) == "saves 37 s/token"
-    status.peers[1].state = "dead"
-    assert status_view.format_placement_reason(status.peers[1], status) == ""
+    assert "Loaded Org/Small on a NODE" in summary_of(status)
+    assert "Org/Small (loaded on a; stored on b)" in details_of(status)

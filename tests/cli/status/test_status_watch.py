@@ -47,7 +47,7 @@ def test_a_line_a_second_in_a_pipe(served: Served) -> None:
     process.send_signal(signal.SIGINT)
     assert process.wait(60) == 130
     for line in lines:
-        assert "1 of 2 nodes  serving  0 active  0.0 tok/s  token p99 9.5 ms  2 moving" in line
+        assert "degraded but serving: 1 of 2 nodes up  0 active  0.0 tok/s  token p99 9.5 ms  2 moving" in line
 
 
 @pytest.mark.slow

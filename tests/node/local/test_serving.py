@@ -8,7 +8,7 @@ import weakref
 import psutil
 import pytest
 
-from meshmoe.cli.views.status_summary import summary_lines
+from meshmoe.cli.views.status_details import detail_lines
 from meshmoe.node.local import forwarding
 from meshmoe.node.serving.leases import overhead_bytes
 from meshmoe.transport.messages import ForwardCall
@@ -135,7 +135,7 @@ async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tm
         b = await mesh.add("b", None, 1.0, models_dir=tmp_path / "models")
         client = await client_of(a, mesh)
         await until(a.models.status)
-        assert "Local     Org/Small (stored on b)" in [line.plain for line in summary_lines(a.status(), 80)]
+        assert "Local     Org/Small (stored on b)" in [line.plain for line in detail_lines(a.status(), 80, 80)]
         await a.models.refresh()
         await mesh.remove(b)
         await until(lambda: not a.models.status())

@@ -7,6 +7,7 @@ import weakref
 import pytest
 import trio
 
+from meshmoe.cli.views.status_details import detail_lines
 from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -19,7 +20,8 @@ PROMPT = (5, 90, 17, 44, 201, 8)
 
 
 def shown(node):
-    return " ".join(str(line) for line in summary_lines(node.status(), 200, None, legend=False))
+    status = node.status()
+    return " ".join(str(line) for line in (*summary_lines(status, 200), *detail_lines(status, 200, 200)))
 
 
 def test_a_draft_model_with_another_vocabulary_is_off(tmp_path):

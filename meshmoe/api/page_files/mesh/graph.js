@@ -83,7 +83,7 @@ function nodeElement(status, peer, index, picked) {
   const largest = Math.max(1, ...status.peers.map((one) => one.capacity_bytes));
   const total = status.model?.experts ?? 0;
   const share = gone || !total ? 0 : peer.experts_held / total;
-  const held = status.phase in RESTING ? status.phase : `${percent(share)} of the ${partWord(status)}s`;
+  const held = RESTING.has(status.phase) ? status.phase : `${percent(share)} of the ${partWord(status)}s`;
   const words = peer.state === "alive" ? held : peer.state;
   return {
     group: "nodes",

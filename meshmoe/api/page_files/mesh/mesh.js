@@ -1,18 +1,19 @@
 // The mesh view: the picture of the nodes, the counters below it, the map of experts, the charts and the transfers.
 
-import { STAGES, isSwitching, setProgress, stepOf } from "../catalog.js";
+import { isSwitching, setProgress } from "../catalog.js";
 import { Charts } from "./charts.js";
 import { ask } from "../feed.js";
-import { RESTING, duration, partWord, percent, setText, three } from "../format.js";
+import { duration, partWord, percent, setText, three } from "../format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
-import { showAbsent, showAdds, showAgreement, showGroups, showIndispensable, showLastMove, showModels, showMoves, showNodes } from "./tables.js";
+import { showFindings, showHealth, showModels, showMoves, showNodes } from "./tables.js";
 
 const find = (id) => document.getElementById(id);
 const graph = new Graph(find("graph"), pick);
 const heat = new HeatMap(find("heat"), find("legend"), find("heat-reading"));
 const charts = new Charts(find("charts"));
 
+const PLACEMENT_TOPICS = new Set(["Placement", "Plan", "Last move", "History"]);
 const SAMPLE_MS = 5000; // how often the node adds a sample to its history
 
 let picked = null;
@@ -41,18 +42,18 @@ export function showMesh(reported, rows, isLost) {
   setText(find("lost"), `${status.node} does not answer: run “meshmoe start” on its machine. The figures below are from before.`);
   showHistory().catch(() => {}); // the next status reports a node that is gone
   showSwitch(status, isLost);
-  showAbsent(find("absent"), status);
+  showHealth(find("health"), status.health);
+  find("health").hidden = isLost;
+  const details = status.findings.filter((finding) => finding.is_detail);
+  showFindings(find("problems"), status.findings.filter((finding) => !finding.is_detail && finding.level !== "info"));
   const model = status.model;
   const about = model && `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers`;
-  find("model-line").textContent = [about, RESTING[status.phase], `meshmoe ${status.software}`].filter(Boolean).join(", ");
+  find("model-line").textContent = [status.phase === "idle" ? "no model is shared" : about, `meshmoe ${status.software}`].filter(Boolean).join(", ");
   for (const heading of document.querySelectorAll("[data-of]")) {
     const words = `${partWord(status)}s${heading.dataset.of}`;
     heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;
   }
   const serving = status.serving;
-  const slowdowns = status.slowdowns;
-  find("slowdowns").hidden = !slowdowns.length;
-  find("slowdowns").textContent = slowdowns.map(sentence).join(" ");
   find("figure-speed").textContent = serving.decode_tokens_per_s ? serving.decode_tokens_per_s.toFixed(1) : "–";
   find("figure-total").textContent = serving.active > 1 ? `${three(serving.tokens_per_s_now)} in total now` : "recent average";
   find("figure-rounds").textContent = serving.rounds_per_token === null ? "–" : serving.rounds_per_token.toFixed(2);
@@ -65,14 +66,11 @@ export function showMesh(reported, rows, isLost) {
   find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
   graph.show(status, picked);
   showNodes(document.querySelector("#nodes tbody"), status, picked, pick);
-  showAdds(find("adds"), status);
-  showIndispensable(find("indispensable"), status);
-  showGroups(find("groups"), status);
+  showFindings(find("machines"), isLost ? [] : details.filter(({ topic }) => !PLACEMENT_TOPICS.has(topic)));
   showModels(find("mesh-models"), rows, status.node);
   heat.show(status, picked);
-  showAgreement(find("agreement"), status);
-  showLastMove(find("last-move"), status);
-  showMoves(find("moving"), find("moved"), status);
+  showMoves(find("moving"), status);
+  showFindings(find("placement"), details.filter(({ topic }) => PLACEMENT_TOPICS.has(topic)));
   const own = status.peers.find((peer) => peer.is_self);
   const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
   find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
@@ -84,18 +82,11 @@ function showSwitch(status, isLost) {
   find("view-mesh").classList.toggle("switching", Boolean(change));
   find("switch").hidden = !change;
   if (!change) return;
-  const nodes = change.waiting_for.length ? ` (${change.waiting_for.join(", ")})` : "";
-  const step = stepOf(STAGES[change.stage] + nodes, change.done_bytes, change.total_bytes);
-  setText(find("switch-step"), `Switching to ${change.model}. ${step}`);
+  setText(find("switch-step"), `Switching ${status.findings.find(({ topic }) => topic === "Switch").text}`);
   setProgress(find("switch-progress"), change.done_bytes, change.total_bytes);
 }
 
 /** Return a status in which the node that has reported it is dead. Nothing is known of the others then. */
 function withoutOwnNode(status) {
-  return { ...status, peers: status.peers.map((peer) => ({ ...peer, state: peer.is_self ? "dead" : "unknown", switch_off: "", adds: "", advice: "" })) };
-}
-
-/** Turn a slowdown's text into a sentence. A node's name at its beginning keeps its spelling. */
-function sentence({ text, nodes }) {
-  return nodes.some((node) => text.startsWith(node)) ? `${text}.` : `${text[0].toUpperCase()}${text.slice(1)}.`;
+  return { ...status, peers: status.peers.map((peer) => ({ ...peer, state: peer.is_self ? "dead" : "unknown", switch_off: "" })) };
 }
