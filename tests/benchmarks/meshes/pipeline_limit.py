@@ -1,9 +1,12 @@
-"""``python -m tests.benchmarks.meshes.pipeline_limit MODEL``: a pipeline against what two cores can give at all.
+"""``python -m tests.benchmarks.meshes.pipeline_limit MODEL``: two nodes against what two cores can give at all.
 
 Cores of one machine share caches and memory, so two do less than twice the work of one. The limit is measured with two
 separate nodes that each hold the whole model. Each gets half of the responses, as in a perfectly balanced pipeline, or
-a prompt of its own. They take turns with one of them alone, and with a pipeline whose nodes hold 60% of the experts.
-The limit for one response is the speed of one node.
+a prompt of its own. The limit for one response is the speed of one node.
+
+They alternate with one of them alone, and with two meshes whose nodes hold 60% of the experts. One has default flags,
+and so forms a group if that is faster. The other has ``--groups off``, and so forms a pipeline, as on a slow link.
+The nodes on one core share their packed weights, because only one of them computes at a time.
 
 ``--trace FILE`` writes the nodes' timelines (`tests.benchmarks.meshes.timeline`), and prints where their time went.
 """
@@ -11,7 +14,6 @@ The limit for one response is the speed of one node.
 import argparse
 import shlex
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -34,7 +36,9 @@ ROWS = {
 }
 """The tokens of each prompt and of each response, and the number of requests."""
 
-NODES = {"limit": ("first", "second"), "together": ("home", "peer")}
+MESHES = {"pipeline": ["--capacity", "60%", "--groups", "off"], "group": ["--capacity", "60%"]}
+
+NODES = {"limit": ("first", "second"), "pipeline": ("home", "peer"), "group": ("leader", "follower")}
 
 
 async def tokens_per_s(clients, prompt_tokens, response_tokens, requests):
@@ -47,53 +51,69 @@ async def tokens_per_s(clients, prompt_tokens, response_tokens, requests):
     return len(clients) * each * max(prompt_tokens, response_tokens) / (trio.current_time() - began_s)
 
 
-def make_clients(options, directory):
-    """Return the clients of the two separate nodes, and of the two that compute together."""
+def make_cases(options, directory):
+    """Return the clients of the two separate nodes as the case ``limit``, and then the client of each mesh."""
     cores = divide_cores(2, 1)
-    whole = MeshOptions([shlex.split(options.join)])
-    if options.trace:
-        whole = MeshOptions([[f"TIMELINE={directory}"], *whole.flags], module=timeline.__name__)
-    halves = replace(whole, flags=[*whole.flags, ["--capacity", "60%", "--groups", options.groups]])
-    separate = [Hardware(1, [own], names=[name]) for own, name in zip(cores, NODES["limit"], strict=True)]
-    meshes = [(hardware, whole) for hardware in separate]
-    meshes.append((Hardware(2, cores, names=NODES["together"]), halves))
-    return [Client(MeshServer("meshmoe", options.model.absolute(), *mesh), {}) for mesh in meshes]
+    caches = [[f"XDG_CACHE_HOME={(options.caches or directory).absolute() / f'cache-{at}'}"] for at in range(2)]
+    module = timeline.__name__ if options.trace else MeshOptions.module
+
+    def client(names, places, flags):
+        hardware = Hardware(len(places), [cores[at] for at in places], names=names)
+        common = [[f"TIMELINE={directory}"], flags, shlex.split(options.join)]
+        nodes = MeshOptions(common, dict(enumerate(caches[at] for at in places)), module=module)
+        return Client(MeshServer("meshmoe", options.model.absolute(), hardware, nodes), {})
+
+    separate = [client([name], [at], []) for at, name in enumerate(NODES["limit"])]
+    return {"limit": separate} | {name: [client(NODES[name], [0, 1], MESHES[name])] for name in options.mesh or MESHES}
 
 
-async def measure_row(name, clients, turns):
+async def has_group(client):
+    status = await client.server.nodes[0].status()
+    return bool(status["groups"]["groups"])
+
+
+async def measure_row(name, cases, turns):
     """Print a row's speeds, and return a span for each measurement."""
-    first, second, together = clients
     _, response_tokens, requests = ROWS[name]
-    speeds = {"one node": [], "limit": [], "together": []}
+    speeds = {}
     spans = []
     for turn in range(turns):
-        cases = {"one node": [second if turn % 2 else first], "limit": [first, second], "together": [together]}
+        timed = {"one node": [cases["limit"][turn % 2]], **cases}
         if requests == 1 and response_tokens > 1:
-            del cases["limit"]
-        for case, some in cases.items():
+            del timed["limit"]
+        for case, clients in timed.items():
             began_s = perf_counter()
-            speeds[case].append(await tokens_per_s(some, *ROWS[name]))
+            speeds.setdefault(case, []).append(await tokens_per_s(clients, *ROWS[name]))
             spans.append(timeline.span("benchmark", case, name, began_s, perf_counter()))
-        print(f"  {name}: " + ", ".join(f"{case} {speeds[case][-1]:.1f}" for case in cases), flush=True)
-    one, limit, both = (median(own or speeds["one node"]) for own in speeds.values())
-    ratios = f"together {both / one:.2f}×, limit {limit / one:.2f}×, {both / limit:.0%} of the limit"
-    print(f"{name}: one node {one:.1f} tokens/s, {ratios}")
+        print(f"  {name}: " + ", ".join(f"{case} {own[-1]:.1f}" for case, own in speeds.items()), flush=True)
+    one = median(speeds["one node"])
+    limit = median(speeds.get("limit", [one]))
+    results = [f"one node {one:.1f} tokens/s", f"limit {limit / one:.2f}×"]
+    for case in filter(cases.__contains__, MESHES):
+        speed = median(speeds[case])
+        results.append(f"{case} {speed / one:.2f}× ({speed / limit:.0%} of the limit)")
+    if "group" in cases and not await has_group(*cases["group"]):
+        results.append("but those nodes are in no group now")
+    print(f"{name}: " + ", ".join(results), flush=True)
     return spans
 
 
 async def measure(options, directory):
-    clients = make_clients(options, directory)
+    cases = make_cases(options, directory)
+    clients = [client for own in cases.values() for client in own]
     rows = Rows(options.model.absolute(), Workload((), directory, options.turns, restarts=0, warm_up_s=5.0))
     spans = []
     async with AsyncExitStack() as stack:
         for at, client in enumerate(clients):
             await stack.enter_async_context(client.server.installed(directory / str(at)))
-        for group in (clients[:2], clients[2:]):  # Nodes time their cores, so no two may start on the same one.
+        for case, own in cases.items():  # Nodes time their cores, so no two may start on the same one.
+            began_s = perf_counter()
             async with trio.open_nursery() as nursery:
-                for client in group:
+                for client in own:
                     nursery.start_soon(rows.first_start, client)
-        for name in ROWS:
-            spans += await measure_row(name, clients, options.turns)
+            print(f"  {case}: ready after {perf_counter() - began_s:.0f} s", flush=True)
+        for name in options.row or ROWS:
+            spans += await measure_row(name, cases, options.turns)
         async with trio.open_nursery() as nursery:
             for client in clients:
                 nursery.start_soon(client.server.stop)
@@ -113,8 +133,10 @@ def parse_options():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model", type=Path)
     parser.add_argument("--join", default="", help="further flags for every node")
-    parser.add_argument("--groups", default="off", help="with auto, the two nodes may form a group")
+    parser.add_argument("--mesh", action="append", choices=list(MESHES), help="by default both")
+    parser.add_argument("--row", action="append", choices=list(ROWS), help="by default all")
     parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--caches", type=Path, help="a directory that keeps the packed weights for the next run")
     parser.add_argument("--trace", type=Path, help="a file for the timelines")
     return parser.parse_args()
 
