@@ -148,7 +148,8 @@ class KvTransfers:
             state.cancel_repair()  # As a rule, another node had the lost layers after all.
 
     def _take_news(self, taken: trio.Event) -> None:
-        self.queues.take_all_news()
+        if self.queues.has_news():  # Each request reports the same news, and taking it routes all of them again.
+            self.queues.take_all_news()
         self._compute.job_loop.post(taken.set)
         self._wake()
 

@@ -19,9 +19,9 @@ from meshmoe.mesh.placement.cost.routing import balanced_routes
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 
-_BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, True))
-"""Cuts are balanced for steps of so many rows, of which this share needs the output head. The last two are for prompts.
-The very last takes all nodes to be alike, because the steps' own times may show that a slow probe was an accident."""
+_BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, True), (2, 1.0, True))
+"""Cuts are balanced for steps of so many rows, of which this share needs the output head: none of a prompt's rows. The
+last two take all nodes to be alike, because the steps' own times may show that a slow probe was an accident."""
 
 _CUTS_MAX = 6
 
@@ -143,7 +143,8 @@ class StagePrices:
         for rows, head_share, are_alike in _BALANCED_STEPS:
             layer_s = self._layer_s + (rows - 1) * self._row_s
             if are_alike:
-                layer_s = np.full_like(layer_s, layer_s[usual, np.arange(len(usual))].mean())
+                typical = home if home in usual else usual[0]  # The head's time is the home node's too.
+                layer_s = np.full_like(layer_s, layer_s[typical, usual == typical].mean())
             head_s = np.zeros(len(layer_s))
             head_s[home] = head_share * (self._head_s + (rows - 1) * self._head_row_s)
             unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s) + head_s).sum()

@@ -95,7 +95,7 @@ def model(tmp_path_factory):
 def give_routes(home, router, line, rate_bytes_per_s):
     """Give the home node what the router finds. Its cost model differs from the simulation's, as it does from life."""
     model = ModelBytes(np.full((LAYERS, EXPERTS), 50_000), trunk_bytes=500, row_bytes=128, top_k=2, kv_bytes=1024)
-    model = replace(model, head_bytes=int(HEAD_LAYERS * model.layer_bytes))
+    model = replace(model, head_bytes=round(line.head_s / line.devices[line.home].layer_s * model.layer_bytes))
     graph = nx.complete_graph([f"n{at}" for at in range(len(line.devices))])
     held = np.zeros((len(graph), LAYERS, EXPERTS), bool)
     for at, (name, device) in enumerate(zip(graph, line.devices, strict=True)):
@@ -116,13 +116,14 @@ def misjudged(line, node):
     """Return the line as a probe finds it while another program takes half of a node's core."""
     devices = list(line.devices)
     devices[node] = devices[node]._replace(layer_s=2 * devices[node].layer_s)
-    return line._replace(devices=devices)
+    return line._replace(devices=devices, head_s=line.head_s * (2 if node == line.home else 1))
 
 
-def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probe_s=math.inf):
+def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probe_s=math.inf, probed=None):
     """Return the mean time from a request's arrival to its end on the simulated nodes, and the responses.
 
-    At intervals of ``probe_s``, the router gets new speeds, in which each node in turn is `misjudged`.
+    The router begins with the speeds of ``probed``, by default the true ones. At intervals of ``probe_s``, it gets new
+    speeds, in which each node in turn is `misjudged`.
     """
     simulation = Simulation(0)
     limits = EngineLimits(drafts=OFF, kv_cache_bytes=2000 * model.plain.native.block_bytes)
@@ -152,7 +153,7 @@ def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probe_s=
                 await nursery.start(simulated.Node(mesh, machine).run)
             home = mesh.members[f"n{line.home}"]
             router = Router(home.node, home.engine.backend.sizes.moe)
-            give_routes(home, router, line, rate_bytes_per_s)
+            give_routes(home, router, probed or line, rate_bytes_per_s)
             nursery.start_soon(probe, home, router)
             async with trio.open_nursery() as clients:
                 for seed, arrival in enumerate(arrivals):
@@ -190,6 +191,17 @@ def test_requests_stay_on_their_cut_while_disturbed_probes_change_the_usual_rout
     arrivals = WORKLOADS[workload](LINES[line])
     took_s, _ = serve(model, LINES[line], arrivals, probe_s=0.7)
     assert best_time_s(LINES[line], arrivals) / took_s >= 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("responses", [4, 16])
+@pytest.mark.parametrize("node", [0, 1], ids=["the peer", "the home node"])
+def test_responses_find_their_cut_although_a_node_has_been_misjudged_all_along(model, node, responses):
+    """The output head takes as long as seven layers, as Qwen3-30B-A3B's does."""
+    line = LINES["2 CPUs"]._replace(head_s=7 * CPU.layer_s)
+    arrivals = [Arrival(0.0, 4, 96)] * responses
+    took_s, _ = serve(model, line, arrivals, probed=misjudged(line, node))
+    assert best_time_s(line, arrivals) / took_s >= 0.89
 
 
 @pytest.mark.slow
