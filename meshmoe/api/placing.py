@@ -25,7 +25,7 @@ from meshmoe.library.matching import Match, resolve
 from meshmoe.library.mesh_fit import running_fit
 from meshmoe.library.needs import needs_of
 from meshmoe.library.recommended import recommended_model, require_hub_name
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import has_files
 from meshmoe.node.local.directory import Selection

@@ -43,7 +43,7 @@ from meshmoe.core.resources import DESCRIPTORS_MIN, NODE_BYTES_MIN, descriptor_l
 from meshmoe.core.system import InterfaceKind, UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.cuda import CudaGpu, gpu_count
 from meshmoe.native.gpu import RESERVE_BYTES_MIN, GpuError
 from meshmoe.native.vulkan import api as vulkan_api

@@ -1,4 +1,4 @@
-"""Describes a model's KV cache for `meshmoe.mesh.memory`: exactly once it is loaded, and closely from its headers."""
+"""Describes a model's KV cache for `meshmoe.memory`: exactly once it is loaded, and closely from its headers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, ROWS_MAX, Windows
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.mesh.memory.needs import ContextNeeds
+from meshmoe.memory.needs import ContextNeeds
 from meshmoe.model.shape import ModelShape
 
 _SCALES_BYTES = 16

@@ -62,14 +62,14 @@ from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.engine.validation import check_call, check_request
-from meshmoe.mesh.memory.division import divide_memory
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.mesh.placement.balance import RouteLoad
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.native.exchange import Exchange
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
-from meshmoe.transport.base import open_service_nursery
+from meshmoe.routes.balance import RouteLoad
+from meshmoe.tasks import open_service_nursery
 
 type ImageEncoder = Callable[[Sequence[PromptImage]], Awaitable[None]]
 

@@ -26,8 +26,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.transport.messages import LayerRange, SequenceRows
 
 type Pipeline = tuple[LayerRange, ...]
 """Adjacent layer ranges, in order. Never empty."""

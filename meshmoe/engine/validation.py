@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, RequestError
+from meshmoe.core.messages import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.generation import GenerationRequest
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.sampling.sampler import check_params
-from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 
 _UNDIVIDED_LOGITS_BYTES_MAX = 1 << 30
 """The logits of a scored prompt on the transformers backend, whose chunks cannot be made smaller."""

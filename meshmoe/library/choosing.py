@@ -29,8 +29,8 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, offers_of, running_fit
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
-from meshmoe.mesh.memory.division import holdable_bytes, usable_offer
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import holdable_bytes, usable_offer
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, READ_BYTES_PER_S, UNKNOWN, Machine, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import request_times

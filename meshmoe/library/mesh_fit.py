@@ -9,7 +9,7 @@ import msgspec
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
-from meshmoe.mesh.memory.division import (
+from meshmoe.memory.division import (
     MEMORY_SHARE,
     divide_memory,
     expert_memory_bytes,
@@ -17,7 +17,7 @@ from meshmoe.mesh.memory.division import (
     missing_bytes,
     usable_offer,
 )
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.status.schema import NodeStatus, PeerStatus
 
 

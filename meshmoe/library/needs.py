@@ -19,7 +19,7 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.context_needs import estimated_context_needs, loaded_context_needs
 from meshmoe.engine.draft_loading import draft_model_bytes
 from meshmoe.engine.loaded_model import LoadedModel, packed_expert_bytes
-from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.model.checkpoint import Checkpoint

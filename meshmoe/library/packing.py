@@ -15,8 +15,8 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.loaded_model import Rounding, load_model
 from meshmoe.library.needs import DTYPES, needs_of
 from meshmoe.library.removal import note_custody
-from meshmoe.mesh.memory.division import holds_whole_model
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.division import holds_whole_model
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import PackedFiles, repays_copy
 from meshmoe.state.paths import model_name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 IDLE_AFTER_S = 5.0
 """A node is idle once nothing has happened for this long."""

@@ -32,7 +32,8 @@ from meshmoe.mesh.membership.events import Doubted
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.network.membership_driver import MembershipDriver
 from meshmoe.state.security import Security
-from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Refusal, Welcome
 from meshmoe.transport.messenger import Messenger

@@ -10,7 +10,7 @@ from meshmoe.core.errors import NotReadyError, RequestError
 from meshmoe.core.system import system
 from meshmoe.mesh.admission.api_keys import KeyRecord, KeyTable
 from meshmoe.state.security import Security
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 _CURRENT_S_MAX = 30.0
 """How long a request with a key waits for a starting node to compare its keys with those of its mesh."""

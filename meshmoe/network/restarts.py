@@ -17,7 +17,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.network.peers import GossipDriver
-from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import Restarting
 from meshmoe.transport.messenger import Messenger

@@ -19,7 +19,7 @@ When a resource is exhausted:
 - a container's or service's CPUs and memory: The node respects the tightest of the machine's, cgroup, quota and
   affinity limits. ``meshmoe doctor`` shows them.
 - the node's memory budget: Experts stay within ``--capacity`` unless they are paged, peers' calls within 256 MiB, and
-  the KV cache within its part of `meshmoe.mesh.memory.division.divide_memory`. The trunk and network buffers are extra.
+  the KV cache within its part of `meshmoe.memory.division.divide_memory`. The trunk and network buffers are extra.
 - memory taken by other programs: The node answers 503 to clients and ``busy`` to peers until memory is free again. If
   it cannot allocate even a thread, it drops the connection or exits.
 """

@@ -9,6 +9,7 @@ from meshmoe import __version__
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.deletions import deletions_to_publish
 from meshmoe.mesh.gossip.messages import (
     DISK_PROBLEM_CHARS_MAX,
@@ -21,7 +22,6 @@ from meshmoe.mesh.gossip.messages import (
     NodeInfo,
     RoutedWork,
 )
-from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.network.network import Network
 from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.leases import KV_CACHE

@@ -25,8 +25,8 @@ from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of_loaded
-from meshmoe.mesh.memory.division import expert_memory_bytes, kv_bytes_reserved
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
 from meshmoe.model.store.forms import Conditions, Form, form_of

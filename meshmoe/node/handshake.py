@@ -33,7 +33,8 @@ from meshmoe.network.membership_driver import MembershipDriver
 from meshmoe.network.network import Network
 from meshmoe.network.reachability import firewall_advice, first_open, name_taken
 from meshmoe.sharing.weights.source import ModelSource
-from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError
 from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Introduction, JoinProof, Refusal, Welcome

@@ -25,7 +25,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_server import UnitServer
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 logger = logging.getLogger(__name__)
 

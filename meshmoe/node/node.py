@@ -66,7 +66,8 @@ from meshmoe.state.phase import Phase
 from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import LeaveProgress, NodeStatus, TransferStatus
-from meshmoe.transport.base import EmulatedTransport, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import EmulatedTransport
 
 logger = logging.getLogger(__name__)
 

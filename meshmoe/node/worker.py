@@ -21,8 +21,8 @@ from meshmoe.engine.backends.native.gpu_division import GpuRoom
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import placement_sizes
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers

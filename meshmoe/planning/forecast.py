@@ -20,7 +20,7 @@ from meshmoe.core.config import Capacity, Profile, parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, in_runs
 from meshmoe.core.units import format_size
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.placement.cost.chunks import chunk_costs
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.groups import PEER_S, Group, exchanged_bytes, exchanges_s, speedups
@@ -29,7 +29,6 @@ from meshmoe.mesh.placement.cost.inputs import (
     MACHINE_KEY,
     PROMPT_ROWS,
     READ_BYTES_PER_S,
-    RESPONSE_TOKENS,
     Floats,
     Machine,
     Mask,
@@ -49,6 +48,7 @@ from meshmoe.planning.machines import describe, offer_of
 from meshmoe.planning.policies import Policy, all_policies
 from meshmoe.planning.recorded import Recorded, halves
 from meshmoe.planning.topology import Topology, TopologyNode, links_of
+from meshmoe.routes.stages import RESPONSE_TOKENS
 from meshmoe.state.paths import read_data_file
 
 OURS = "meshmoe"

@@ -13,8 +13,8 @@ from meshmoe.core.config import Capacity, Profile, parse_capacity
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
-from meshmoe.mesh.memory.division import context_loss, divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import context_loss, divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.planning.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.planning.topology import TopologyNode
 

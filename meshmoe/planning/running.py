@@ -11,8 +11,8 @@ from meshmoe.core.config import Capacity, LinkShape, Profile
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import parse_rate
-from meshmoe.mesh.memory.division import expert_memory_bytes, holdable_bytes, usable_offer
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import expert_memory_bytes, holdable_bytes, usable_offer
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.planning.forecast import KnownMachine, machine_of
 from meshmoe.planning.gpu_models import parse_gpu

@@ -1,7 +1,7 @@
 """Measures the memory that this node has for a model: before it loads one, at its start, and for a switch.
 
 All of these offers are made by `_offer`, so that a check and the start that follows it count the same memory.
-`meshmoe.mesh.memory.division` then decides what the memory is used for.
+`meshmoe.memory.division` then decides what the memory is used for.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuRoom, gpu_room
 from meshmoe.engine.engine import EngineLimits, gpu_shares
 from meshmoe.engine.loaded_model import LoadedModel, usable_gpus
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.native.gpu_probe import inexact_operations, is_self_test_off, load_probe
 from meshmoe.state.settings import NodeSettings

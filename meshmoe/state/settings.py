@@ -48,7 +48,7 @@ class NodeSettings:
         threads: Compute threads.
         threads_max: If above ``threads``, the node uses up to this many where that is faster.
         kv_cache_bytes: Size of the KV cache for all requests; None to derive it from ``context_tokens``.
-        context_tokens: The context to keep memory for; None for the default. See `meshmoe.mesh.memory.division`.
+        context_tokens: The context to keep memory for; None for the default. See `meshmoe.memory.division`.
         kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
         spare_share: Disk space for experts from peers that the node no longer holds, relative to those that it holds.
         packed_copy: Whether a node with the model's files also keeps its experts packed on disk. With ``auto``, a CPU

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from meshmoe.core.token import PREFIX
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.status.kv import KvCacheStatus
 from meshmoe.status.progress import MeshProgress

@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Meta
 
 from meshmoe.core.errors import WireError
-from meshmoe.core.messages import Message
+from meshmoe.core.messages import HEADER_BYTES_MAX, PARCEL_BYTES_MAX, Message
 from meshmoe.mesh.admission.member_list import ADMISSION_MESSAGES
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
@@ -56,14 +56,8 @@ _BUILTIN_TYPES = (bytes,)
 type Frame = bytes | bytearray | memoryview
 """One contiguous run of bytes. A memoryview has format ``B`` and one dimension, so that its ``len`` is its size."""
 
-HEADER_BYTES_MAX = 256 << 10
-"""Maximum size of the message frame. A call's rows dominate: 8192 rows x top-8 x 3 bytes per index = 196 KiB."""
-
 FRAMES_MAX = 16
 """Maximum number of frames in a parcel, including the message frame."""
-
-PARCEL_BYTES_MAX = (64 << 20) + HEADER_BYTES_MAX
-"""Maximum size of a parcel: 8192 rows of 4096 bf16 values are 64 MiB. Larger data must be split."""
 
 type TensorDtype = Literal["f32", "f16", "bf16"]
 

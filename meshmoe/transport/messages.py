@@ -17,9 +17,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import (
-    NODE_NAME,
+    CHUNK_ROWS_MAX,
+    STEP_ROWS_MAX,
     ByteCount,
     CallId,
     CallMessage,
@@ -28,14 +28,15 @@ from meshmoe.core.messages import (
     ExpertIndex,
     Generation,
     LayerIndex,
+    LayerRange,
     Message,
     NodeName,
+    SequenceRows,
     ShortText,
 )
 from meshmoe.core.token import TokenId, WallClockS
 from meshmoe.mesh.admission.api_keys import KeyName
 from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
-from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.mesh.switching.records import EXPERTS_MAX, Ledger
 
 PROTOCOL_VERSION = 6
@@ -46,9 +47,6 @@ CALL_ROWS_MAX = 8192
 
 CHUNK_BYTES = 1 << 20
 """The size of a chunk of weights. It passes a 100 Mbit/s link in 84 ms, and is large enough to saturate 1 GbE."""
-
-STEP_ROWS_MAX = 256
-"""Maximum number of sequences in one pipeline step, and of rows unless its nodes have announced that they take more."""
 
 PROGRESS_CALLS_MAX = 256
 """Maximum number of calls in one `PipelineProgress`."""
@@ -197,31 +195,6 @@ class CallFailed(CallMessage, frozen=True, tag="failed"):
 
 class CallCancel(CallMessage, frozen=True, tag="cancel"):
     """The caller no longer needs the reply. Data lane."""
-
-
-class LayerRange(msgspec.Struct, array_like=True, frozen=True):
-    """A node and the layers that it computes, from ``begin`` up to but excluding ``end``. Dense layers count too."""
-
-    node: Annotated[NodeId, NODE_NAME]
-    begin: LayerIndex
-    end: LayerIndex
-
-
-class SequenceRows(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The rows of one sequence in a step. Only its home node and the nodes of its pipeline know its ``name``."""
-
-    name: Annotated[int, Meta(ge=0, lt=1 << 62)]
-    length: Annotated[int, Meta(ge=0, lt=1 << 32)]
-    """The number of tokens before these rows. Any cached tokens beyond that are no longer part of the sequence."""
-    rows: Annotated[int, Meta(ge=1, le=CHUNK_ROWS_MAX)]
-    long: bool = False
-    first: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """The index of the first block in ``digests``."""
-    digests: Annotated[list[Annotated[bytes, Meta(min_length=16, max_length=16)]], Meta(max_length=1 << 16)] = []
-    """The digests of full KV blocks of 32 tokens, for prefix caching."""
-    turned: Annotated[list[Annotated[int, Meta(ge=0, lt=1 << 31)]], Meta(max_length=3 * CHUNK_ROWS_MAX)] = []
-    """The rows' RoPE positions, if they differ from their indices in the sequence: the first components of all rows,
-    then the second and the third. If the positions are consecutive, only the first row's are sent."""
 
 
 type StageMicroseconds = Annotated[tuple[Annotated[int, Meta(ge=0, lt=1 << 40)], ...], Meta(max_length=256)]

@@ -21,7 +21,8 @@ from meshmoe.core.errors import PeerError, WireError, should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.token_bucket import TokenBucket
-from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, UnreachableError, run_soon
+from meshmoe.tasks import run_soon
+from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, UnreachableError
 from meshmoe.transport.codec import CODEC, Decoded, Frame, TensorFrame, VersionError
 
 logger = logging.getLogger(__name__)

@@ -31,7 +31,8 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system import system
-from meshmoe.transport.base import Transport, UnreachableError, start_unless_closed
+from meshmoe.tasks import start_unless_closed
+from meshmoe.transport.base import Transport, UnreachableError
 from meshmoe.transport.callers import names_caller
 from meshmoe.transport.splice import splice
 from meshmoe.transport.tunnel_messages import SECRET_BYTES, CallBack, TunnelRequest

@@ -17,7 +17,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library import inventory
 from meshmoe.library.matching import Copy, Names
 from meshmoe.library.recommended import RECOMMENDED
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.node.local.directory import ModelDirectory
 from meshmoe.status.progress import MeshProgress
 from meshmoe.status.schema import SharedModelStatus, SwitchStatus

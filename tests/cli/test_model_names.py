@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.errors import RequestError
 from meshmoe.library.places import remember
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.state.paths import data_dir, state_dir
 

@@ -24,10 +24,10 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingPa
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.remote_interface import LayerCall, RemoteExperts
 from meshmoe.engine.runtime.job import Call, Job
-from meshmoe.mesh.placement.demand import Routed
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.source import WeightSource
 from meshmoe.network.transfers.calls import rows_to_send, unpack_tensor
+from meshmoe.routes.routing_log import Routed
 
 EDGE_12M = Path(meshmoe.model.bundled.__file__).parent / "edge-12m"
 

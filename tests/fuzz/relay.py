@@ -9,10 +9,10 @@ import numpy as np
 import zmq
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.native.relay import RELAY_ROWS_MAX, Relay, pack_hops
 from meshmoe.engine.runtime.job import StopFlag
 from meshmoe.native.library import WorkspaceTable, library
-from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.batches import IDS
 from tests.fuzz.models import FAMILIES, new_bench
 

@@ -26,7 +26,7 @@ from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError
 from meshmoe.core.expert_sets import ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Endpoints, Message
+from meshmoe.core.messages import Endpoints, Message, SequenceRows
 from meshmoe.core.token import decode_token
 from meshmoe.engine.backends.native.group import GroupPass, GroupRun
 from meshmoe.engine.scheduler.follower import read_run
@@ -52,7 +52,6 @@ from meshmoe.model.store.manifest import decode_manifest
 from meshmoe.planning.topology import parse_topology
 from meshmoe.transport.codec import CODEC, seal, unseal
 from meshmoe.transport.keyring import parse_identity
-from meshmoe.transport.messages import SequenceRows
 from tests.mesh.placement.meshes import agreed_on, graph_of, model_of
 from tests.model.store.manifests import small_manifest
 from tests.transport.strategies import messages

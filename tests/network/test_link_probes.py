@@ -12,7 +12,8 @@ from meshmoe.network import link_probes
 from meshmoe.network.activity import Activity
 from meshmoe.network.link_probes import LinkProber, answer_probes
 from meshmoe.network.peers import Changes, Peers
-from meshmoe.transport.base import Parcel, UnreachableError, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.link_rates import SAMPLES_KEPT, LinkRates
 from meshmoe.transport.messages import LinkProbed

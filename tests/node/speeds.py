@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 import trio
 
 from meshmoe.core.config import LinkShape
-from meshmoe.mesh.placement.cost.inputs import ROW_SHARE
 from meshmoe.network.peers import Peers
 from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.cpu_contention import CpuTimes
 from meshmoe.node.measure.gpu_prefill import GpuPrefill
 from meshmoe.node.measure.speeds import SpeedSource
+from meshmoe.routes.stages import ROW_SHARE
 
 _LAN = LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=125e6)
 _CALL_S = 200e-6

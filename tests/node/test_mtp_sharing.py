@@ -8,13 +8,13 @@ import msgspec
 import pytest
 import trio
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.drafters.mtp import MtpSequence
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import find_mtp
 from meshmoe.node import mtp_sharing
-from meshmoe.transport.messages import LayerRange
 from tests.engine.batches import IDS
 from tests.engine.support import until
 from tests.model.mtp_layers import make_with_mtp

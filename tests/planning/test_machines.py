@@ -10,8 +10,8 @@ from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.recommended import recommended_model
-from meshmoe.mesh.memory.division import divide_memory
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.planning.gpu_models import parse_gpu
 from meshmoe.planning.machines import describe, offer_of
 from meshmoe.planning.topology import TopologyNode, parse_topology

@@ -14,7 +14,7 @@ from meshmoe.cli.main import cli
 from meshmoe.core.config import Profile
 from meshmoe.lab.models.random_gguf import byte_vocabulary
 from meshmoe.library.needs import needs_of
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import DISK_BYTES_PER_S, READ_BYTES_PER_S
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.planning.forecast import profiles_of

@@ -15,8 +15,8 @@ from meshmoe.library.choosing import encode_outlines, outline_of, read_outline
 from meshmoe.library.mesh_fit import machine_fit
 from meshmoe.library.needs import needs_of
 from meshmoe.library.recommended import RECOMMENDED, recommended_model
-from meshmoe.mesh.memory.division import divide_memory, expert_memory_bytes, missing_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.division import divide_memory, expert_memory_bytes, missing_bytes
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine
 from meshmoe.mesh.placement.cost.paging import paged_shares

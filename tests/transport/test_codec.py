@@ -7,13 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import WireError
-from meshmoe.core.messages import Endpoints, Message
+from meshmoe.core.messages import HEADER_BYTES_MAX, PARCEL_BYTES_MAX, Endpoints, Message
 from meshmoe.transport.codec import (
     CODEC,
     FRAMES_MAX,
-    HEADER_BYTES_MAX,
     ITEM_BYTES,
-    PARCEL_BYTES_MAX,
     Codec,
     TensorFrame,
     TensorHeader,

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.transport.base import LaneLimits, LinkStats, ParcelQueue, PeerStats, QueuedParcel, run_soon
+from meshmoe.tasks import run_soon
+from meshmoe.transport.base import LaneLimits, LinkStats, ParcelQueue, PeerStats, QueuedParcel
 from meshmoe.transport.keyring import Identity, WarningLimiter, identity_bytes, parse_identity
 from tests.transport.memory import MemoryHub
 from tests.transport.support import A, B, contents, trio_test

@@ -59,7 +59,7 @@ from meshmoe.node.leaving import StartCheck
 from meshmoe.node.node import Node
 from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.status.fallbacks import local_url
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 CONNECTIONS_MAX = 16_384
 """The most connections. They also take at most half of the files that the process may open."""

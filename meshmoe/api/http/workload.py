@@ -9,8 +9,8 @@ import msgspec
 from msgspec import Raw
 
 from meshmoe.core.nesting import parse_json
-from meshmoe.mesh.placement.cost.inputs import RESPONSE_TOKENS
 from meshmoe.node.local.assignments import BLOCK_BYTES, Prompt
+from meshmoe.routes.stages import RESPONSE_TOKENS
 
 _GENERATING_PATHS = (
     "/v1/completions",

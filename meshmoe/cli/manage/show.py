@@ -27,7 +27,7 @@ from meshmoe.library.matching import is_among
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
 from meshmoe.library.places import needs_download
 from meshmoe.library.recommended import name_to_pull
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.state.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.status.schema import NodeStatus

@@ -25,7 +25,7 @@ from meshmoe.core.ids import NodeId, in_words
 from meshmoe.core.units import format_duration, format_size
 from meshmoe.library.hub_cache import repository_of_folder
 from meshmoe.library.needs import needs_of, placement_sizes
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.model.bundled import bundled_model_dir

@@ -35,7 +35,7 @@ from meshmoe.core.messages import Lane
 from meshmoe.core.resources import memory
 from meshmoe.core.tcp import has_listener
 from meshmoe.library.history import read_history
-from meshmoe.mesh.memory.division import holdable_bytes
+from meshmoe.memory.division import holdable_bytes
 from meshmoe.network.addresses import WILDCARDS, local_addresses
 from meshmoe.network.reachability import check_peers
 from meshmoe.network.returning import is_returning

@@ -35,7 +35,7 @@ from meshmoe.library.history import read_history
 from meshmoe.library.mesh_fit import machine_fit, offers_of
 from meshmoe.library.places import needs_download
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, name_to_pull, recommended_model
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.state.paths import CUSTODY_FILE, download_dirs, was_member
 from meshmoe.state.settings import NodeSettings

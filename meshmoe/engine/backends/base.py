@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.batch import Batch, ModelSizes
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.peer_calls import DirectCaller
@@ -37,10 +38,9 @@ from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
-from meshmoe.mesh.placement.demand import RoutingLog
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
-from meshmoe.transport.messages import LayerRange
+from meshmoe.routes.routing_log import RoutingLog
 
 type RelayKey = tuple[NodeId, int, int, int]
 """A peer's sequence: its home node, its id there, and the layers computed here as a half-open range."""

@@ -33,6 +33,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError, CallingBackend, DirectCaller, PeerCalls
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, KvSequence, Progress, Row
@@ -49,8 +50,7 @@ from meshmoe.engine.remote_interface import (
 )
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
-from meshmoe.mesh.placement.demand import RoutingLog
-from meshmoe.transport.messages import LayerRange, SequenceRows
+from meshmoe.routes.routing_log import RoutingLog
 
 
 class ModelSizes(Protocol):

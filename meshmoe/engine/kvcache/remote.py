@@ -9,8 +9,8 @@ from typing import NamedTuple, Protocol
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix, layer_mask
-from meshmoe.transport.messages import LayerRange
 
 type Route = tuple[tuple[LayerRange, ...], ...]
 """A request's pipelines, in layer order. Its home node computes all other layers."""

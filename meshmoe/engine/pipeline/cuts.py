@@ -15,7 +15,7 @@ from typing import NamedTuple
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.plan import decode_plan, efficient_rows
-from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
+from meshmoe.routes.stages import PipelineCosts, Stage
 
 _GAIN_SHARE = 0.02
 _GAIN_SHARE_MAX = 0.1

@@ -19,10 +19,12 @@ from itertools import product
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from meshmoe.engine.kvcache.layout import ROWS_MAX
-from meshmoe.mesh.placement.cost.inputs import Floats, Mask
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
+from meshmoe.routes.stages import PipelineCosts
+
+type Floats = NDArray[np.float64]
 
 _FURTHER_STEP_GAIN = 0.02
 """A further micro-batch must shorten a round by this share. Less is within the noise of the measurements."""
@@ -116,7 +118,7 @@ def chunk_plan(
     return [int(size) for size in rows[ends_s.argmin()] if size]
 
 
-def _shapes(least: int, most: int) -> tuple[Floats, Mask]:
+def _shapes(least: int, most: int) -> tuple[Floats, NDArray[np.bool_]]:
     """Return each chunk's share of the work as ``[shapes, most]``, and which shapes grow or shrink.
 
     A shape with fewer chunks ends in zeros. The first one is there twice, so that the caller can replace it.

@@ -18,8 +18,7 @@ import numpy as np
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.plan import chunk_work
-from meshmoe.mesh.placement.cost.inputs import ROW_SHARE
-from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
+from meshmoe.routes.stages import HOME, ROW_SHARE, PipelineCosts, Stage
 
 _STEPS_KEPT = 64
 _STEPS_FITTED = 24

@@ -6,7 +6,7 @@
 Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each roomy one. The
 usual route has no privilege, and its row has the cut that the load calls for (`meshmoe.engine.pipeline.cuts`). Among
 rows of equal capacity and condition, the best is that on which the request would end first
-(`meshmoe.mesh.placement.balance`).
+(`meshmoe.routes.balance`).
 
 The destination is its current route, unless its KV cache is elsewhere, or it begins elsewhere: on the route for long
 prompts, or from a standby copy. The destination is then its target.
@@ -22,14 +22,13 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.placement.balance import Balancer, RouteLoad, RouteOffer
-from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.transport.messages import LayerRange
+from meshmoe.routes.balance import MARGIN, ROUTE_CHANGE_S, Balancer, RouteLoad, RouteOffer
 
 _PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a request stops using pipelines."""
@@ -307,7 +306,7 @@ def _costs(
         # A response goes on while its KV cache is copied, but a prompt that has not begun waits for that.
         moved_tokens = 0 if history.is_decoding else history.computed_tokens
         copy_s = moved_tokens * min(speed.copy_s, speed.prefill_s)
-        return SETTINGS.route_change_s + copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
+        return ROUTE_CHANGE_S + copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
 
     return {route: (cost_s(route), before.cached_tokens) for route in offers}
 
@@ -398,7 +397,7 @@ def splits_group(table: RouteTable, prompt_tokens: Sequence[int], *, is_split: b
     if is_split:
         return True
     split_s = _burst_s(table.ungrouped, prompt_tokens, table.response_tokens)
-    return SETTINGS.is_faster(split_s, _burst_s(grouped, prompt_tokens, table.response_tokens))
+    return split_s <= (1 - MARGIN) * _burst_s(grouped, prompt_tokens, table.response_tokens)
 
 
 def _burst_s(offers: Mapping[Route, RouteOffer], prompt_tokens: Sequence[int], response_tokens: float) -> float:

@@ -8,10 +8,10 @@ from itertools import chain
 from typing import Protocol
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route, local_layers
 from meshmoe.engine.remote_interface import Pipeline
-from meshmoe.transport.messages import LayerRange
 
 
 class Caches(Protocol):

@@ -17,9 +17,8 @@ from dataclasses import dataclass, field
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
-from meshmoe.mesh.placement.balance import RouteOffer
-from meshmoe.mesh.placement.cost.inputs import RESPONSE_TOKENS
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
+from meshmoe.routes.balance import RouteOffer
+from meshmoe.routes.stages import RESPONSE_TOKENS, PipelineCosts
 
 
 @dataclass(frozen=True, kw_only=True)

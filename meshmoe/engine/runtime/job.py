@@ -29,7 +29,7 @@ import numpy as np
 import outcome
 import trio
 
-from meshmoe.transport.base import run_soon
+from meshmoe.tasks import run_soon
 
 _SHARE_MIN = 0.25
 """The smallest fraction of higher priorities' run time that a waiting priority earns as credit."""

@@ -31,7 +31,7 @@ from meshmoe.engine.scheduler.repair import plan_repair
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteQueues
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 LOOK_S = 0.2
 """Interval at which a running request compares its route with the current one."""

@@ -17,6 +17,7 @@ import trio
 
 from meshmoe.core.errors import OverloadedError, WireError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
@@ -28,8 +29,7 @@ from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences, SequenceKey
 from meshmoe.engine.scheduler.step_plan import is_large
-from meshmoe.transport.base import next_beat
-from meshmoe.transport.messages import SequenceRows
+from meshmoe.tasks import next_beat
 
 WORKERS = 3
 

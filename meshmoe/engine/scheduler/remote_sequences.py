@@ -12,11 +12,11 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import StepRelay
 from meshmoe.engine.kvcache.blocks import BlockPool, KvSequence
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, layer_mask
 from meshmoe.engine.remote_interface import PipelineError
-from meshmoe.transport.messages import SequenceRows
 
 _SEQUENCES_MAX = 1024
 """Maximum number of peers' sequences whose KV cache is kept."""

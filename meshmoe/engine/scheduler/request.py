@@ -13,6 +13,7 @@ from torch import Tensor
 
 from meshmoe.core.chat_tags import prefix_for_salt
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import (
     GenerationEvent,
@@ -36,7 +37,6 @@ from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, Tok
 from meshmoe.engine.scheduler.in_flight import Flight, StepsInFlight
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
-from meshmoe.transport.messages import LayerRange
 
 
 class ImagesNeededError(Exception):

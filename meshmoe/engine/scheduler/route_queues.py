@@ -25,7 +25,7 @@ from meshmoe.engine.pipeline.times import RouteTimes, assumed_costs
 from meshmoe.engine.routing.choice import AssignedRoute, Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.mesh.placement.balance import Balancer, RouteLoad
+from meshmoe.routes.balance import Balancer, RouteLoad
 
 _RECORDS_KEPT = 5
 

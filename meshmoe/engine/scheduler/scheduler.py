@@ -55,7 +55,7 @@ from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.step_plan import WORKERS, begins_on_peer
 from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 MULTI_STEP_S = 0.03
 _MULTI_STEP_TOKENS_MAX = 15

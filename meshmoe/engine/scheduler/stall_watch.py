@@ -19,7 +19,7 @@ from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 CHECK_S = 2.0
 CHECKS_MAX = 10

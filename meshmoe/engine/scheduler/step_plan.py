@@ -32,8 +32,7 @@ from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_plan, decode_plan, efficient_rows, rows_within
 from meshmoe.engine.pipeline.times import RouteTimes
-from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
+from meshmoe.routes.stages import CHUNK_LAYER_S, PipelineCosts
 
 WORKERS = 4
 """The number of this node's own steps that can wait for remote experts at the same time. While requests decode, half

@@ -23,6 +23,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.messages import (
+    CHUNK_ROWS_MAX,
     OTHERS_MAX,
     ByteCount,
     Digest,
@@ -34,11 +35,11 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.core.nesting import check_msgpack
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.deletions import Deletions
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
-from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport, Unloading
 
@@ -77,10 +78,6 @@ class ApiAccess(msgspec.Struct, frozen=True, array_like=True):
     has_key: bool = False
     signatures: Annotated[tuple[ShortText, ...], Meta(max_length=1 + OTHERS_MAX)] = ()
     trusted_networks: Annotated[tuple[ShortText, ...], Meta(max_length=TRUSTED_NETWORKS_MAX)] = ()
-
-
-CHUNK_ROWS_MAX = 4096
-"""The most rows of a prompt that any node computes at once."""
 
 
 class NodeInfo(msgspec.Struct, frozen=True, array_like=True):

@@ -16,8 +16,8 @@ import numpy as np
 from meshmoe.mesh.placement.cost.chunks import PromptCosts, stage_order
 from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, Floats, Ints, MeshCosts
 from meshmoe.mesh.placement.cost.routing import balanced_routes
-from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
+from meshmoe.routes.stages import HOME, PipelineCosts, Stage
 
 _BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, True), (2, 1.0, True))
 """Cuts are balanced for steps of so many rows, of which this share needs the output head: none of a prompt's rows. The

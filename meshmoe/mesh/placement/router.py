@@ -1,7 +1,7 @@
 """Chooses the routes of one node's requests. It does no I/O.
 
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
-(`meshmoe.mesh.placement.balance`). A pipeline also gets other cuts for bursts (`meshmoe.mesh.placement.cuts`).
+(`meshmoe.routes.balance`). A pipeline also gets other cuts for bursts (`meshmoe.mesh.placement.cuts`).
 
 A group suits the decode steps of a few requests. So its leader also gets routes
 that bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
@@ -19,26 +19,17 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.gossip.messages import Grouping
-from meshmoe.mesh.placement.balance import RouteSpeed
 from meshmoe.mesh.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
 from meshmoe.mesh.placement.cost.groups import Group, exchanges_s
-from meshmoe.mesh.placement.cost.inputs import (
-    CALLS_SLOWER,
-    CHUNK_ROWS,
-    CPU_CHUNK_ROWS_MAX,
-    LONG_CHUNK_ROWS,
-    Floats,
-    Ints,
-    Mask,
-    MeshCosts,
-)
+from meshmoe.mesh.placement.cost.inputs import CALLS_SLOWER, CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import miss_times
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.mesh.placement.cost.routing import choose_route, time_of
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
 from meshmoe.mesh.placement.cost.token_time import LayerCosts, layer_costs
 from meshmoe.mesh.placement.cuts import StagePrices
 from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.routes.balance import RouteSpeed
+from meshmoe.routes.stages import CPU_CHUNK_ROWS_MAX, PipelineCosts
 
 _SPARE_ROUTES_MAX = 7
 """The home node samples and streams every token, which limits what further routes would add."""

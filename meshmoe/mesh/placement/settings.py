@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from meshmoe.routes.balance import MARGIN
+
 
 @dataclass(frozen=True, slots=True)
 class _PlacementConfig:
@@ -28,8 +30,6 @@ class _PlacementConfig:
             short burst of other work, or for what a restart does to the measurements.
         memory_change: A restarted node whose capacity has changed by more than this share plans anew. The default
             capacity varies a little.
-        route_change_s: What it takes a request to change its route, besides moving its KV cache. A higher value keeps
-            longer prompts on the route of their decode steps.
         settle_s: The longest that estimates hold still after weights have moved, so that caches are warm again.
         moving_s_max: The longest that they hold still at all. A lower value lets a long move disturb plans, and a
             higher one lets a stuck move block them.
@@ -51,13 +51,12 @@ class _PlacementConfig:
         group_retry_moves: Trying it again moves its experts. The pause is at least this many times as long as that.
     """
 
-    margin: float = 0.05
+    margin: float = MARGIN
     repaid_s: float = 3600.0
     reshuffle_margin: float = 0.25
     second_copy_worth: float = 0.3
     burst_worth: float = 2.0
     peer_speed_trust: float = 0.75
-    route_change_s: float = 1.0
     settle_s: float = 10.0
     moving_s_max: float = 600.0
     calm_s: float = 3.0

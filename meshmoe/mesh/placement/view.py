@@ -20,7 +20,6 @@ from meshmoe.mesh.placement.cost.inputs import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
     READ_BYTES_PER_S,
-    ROW_SHARE,
     UNKNOWN,
     Floats,
     Link,
@@ -33,6 +32,7 @@ from meshmoe.mesh.placement.cost.inputs import (
 from meshmoe.mesh.placement.cost.routing_sample import sample_of
 from meshmoe.mesh.placement.neighborhood import SITE_RTT_S, neighborhood
 from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.routes.stages import ROW_SHARE
 
 _UNMEASURED_SLOWER = 20.0
 """About how much slower the weakest machine of a home is than the strongest."""

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
-from meshmoe.mesh.memory.division import missing_bytes
+from meshmoe.memory.division import missing_bytes
 from meshmoe.mesh.switching.records import (
     NO_MODEL,
     TEXT_CHARS_MAX,

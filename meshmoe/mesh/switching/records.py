@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName
-from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 
 EXPERTS_MAX = 40_000
 """The most experts of a model that a mesh can switch to. A bitmap of them must fit into one gossip entry."""

@@ -28,13 +28,13 @@ from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Message
+from meshmoe.core.messages import PARCEL_BYTES_MAX, Message
 from meshmoe.engine.backends.native.relay import RelayAnswer
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.network.transfers.holder_choice import choose_holders
 from meshmoe.network.transfers.peer_times import DEADLINE_S_MIN, PeerTimes
-from meshmoe.transport.base import run_soon
-from meshmoe.transport.codec import PARCEL_BYTES_MAX, Decoded, Frame, TensorDtype, TensorFrame, TensorHeader
+from meshmoe.tasks import run_soon
+from meshmoe.transport.codec import Decoded, Frame, TensorDtype, TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows
 
 REPLY_HEADER_BYTES = 48

@@ -11,7 +11,7 @@ a duration such as ``"10m"``: 0 unloads the model after the response, and a nega
 request to ``/api/generate`` or ``/api/chat`` without a prompt only loads the model, or unloads it if ``keep_alive`` is
 0.
 
-A model is loaded as the shared one is (`meshmoe.node.table.assembly`), and `meshmoe.mesh.memory.division` divides the
+A model is loaded as the shared one is (`meshmoe.node.table.assembly`), and `meshmoe.memory.division` divides the
 memory that it gets. Idle models are unloaded until it has room for its weights and ``--context``, or else 4,096 tokens.
 ``/api/ps`` reports the context length that results. The shared model gives way too, unless it must stay loaded. A model
 that is too large even then is paged from disk, unless there is a ``--local-memory``.

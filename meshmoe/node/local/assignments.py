@@ -13,7 +13,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.routes.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 
 BLOCK_BYTES = 64
 """The size of all parts of a prompt but the last."""

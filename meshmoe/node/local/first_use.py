@@ -20,7 +20,7 @@ from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.disk import KvFiles
 from meshmoe.library.removal import note_custody
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import DeferredFiles
 from meshmoe.node.engine_plan import EnginePlan, kv_disk_of

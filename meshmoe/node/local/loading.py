@@ -28,8 +28,8 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel, recommended_sampling
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
-from meshmoe.mesh.memory.lone import resident_bytes, with_resident_weights
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.lone import resident_bytes, with_resident_weights
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.gguf.files import GgufFiles, read_metadata

@@ -7,9 +7,9 @@ from functools import partial
 import msgspec
 import trio
 
-from meshmoe.mesh.memory.division import usable_offer
-from meshmoe.mesh.memory.lone import wanted_ram_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import usable_offer
+from meshmoe.memory.lone import wanted_ram_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.local.loading import unshared_settings
 from meshmoe.node.serving.leases import overhead_bytes
 from meshmoe.node.table.shared import SharedDriver

@@ -24,7 +24,7 @@ from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.mesh.slowdown import PROBE_INTERVAL_S, SLOW_FACTOR, Slowdown
 from meshmoe.node.measure.calibration import ExpertTimes, measure_experts
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 _logger = logging.getLogger(__name__)
 

@@ -26,10 +26,11 @@ from meshmoe.engine.generation import (
     PromptImage,
     TokenEvent,
 )
-from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
+from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS
 from meshmoe.node.serving.account import MemoryAccount
 from meshmoe.node.serving.leases import ResponseLeases, track_engine
 from meshmoe.node.serving.vision import VisionService
+from meshmoe.routes.stages import RESPONSE_TOKENS
 from meshmoe.sharing.remote.client import Client
 from meshmoe.status.schema import DraftSourceStatus, ServingStatus
 

@@ -37,8 +37,8 @@ from meshmoe.library.hub.staging import download_digest
 from meshmoe.library.matching import Match, resolve
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.roster import switch_reports
-from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
     Coverage,

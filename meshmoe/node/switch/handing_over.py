@@ -28,7 +28,8 @@ from meshmoe.sharing.weights.source import ModelSource, fetch_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.paths import store_for
 from meshmoe.status.schema import LeaveProgress
-from meshmoe.transport.base import Parcel, start_unless_closed
+from meshmoe.tasks import start_unless_closed
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import KeepExperts
 

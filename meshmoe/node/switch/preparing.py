@@ -27,10 +27,10 @@ from meshmoe.library.hub.staging import download_digest, staging_store
 from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
 from meshmoe.library.places import place_for
+from meshmoe.memory.division import holdable_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
 from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
-from meshmoe.mesh.memory.division import holdable_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.switching.machine import Downloaded, Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import (
     NAME_CHARS_MAX,

@@ -12,9 +12,9 @@ import trio
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.mesh.memory.division import context_loss, usable_offer
-from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import context_loss, usable_offer
+from meshmoe.memory.lone import resident_bytes, wanted_ram_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.requests import Serving

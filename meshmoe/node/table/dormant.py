@@ -14,11 +14,11 @@ from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
+from meshmoe.memory.division import holdable_bytes
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.whereabouts import Stored
-from meshmoe.mesh.memory.division import holdable_bytes
-from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.mesh.table.events import ModelMemory
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import small_files_stamp, weight_files

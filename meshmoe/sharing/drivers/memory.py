@@ -17,7 +17,7 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.mesh.memory.division import (
+from meshmoe.memory.division import (
     context_refusal,
     divide_memory,
     memory_limits,
@@ -25,11 +25,11 @@ from meshmoe.mesh.memory.division import (
     pipeline_tokens,
     usable_offer,
 )
-from meshmoe.mesh.memory.machine import NodeMemory
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.machine import NodeMemory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.network.peers import Peers
 from meshmoe.status.schema import MemoryStatus
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""

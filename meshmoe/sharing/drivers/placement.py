@@ -23,7 +23,7 @@ from meshmoe.mesh.gossip.messages import Demand
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import Contributions
-from meshmoe.mesh.placement.demand import DemandKeeper, Routed
+from meshmoe.mesh.placement.demand import DemandKeeper
 from meshmoe.mesh.placement.events import (
     Changed,
     Follow,
@@ -41,13 +41,15 @@ from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.view import PlannerView, relative_use
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.routes.routing_log import Routed
 from meshmoe.sharing.drivers.pass_budget import PassBudget
 from meshmoe.sharing.drivers.plan_file import PlanFile
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.benefits import describe_move
 from meshmoe.status.schema import ExchangeStatus
 from meshmoe.status.weights import MoveStatus
-from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 
 logger = logging.getLogger(__name__)

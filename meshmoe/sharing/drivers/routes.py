@@ -14,18 +14,18 @@ from time import perf_counter
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.gossip.messages import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
-from meshmoe.mesh.placement.balance import RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
 from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
 from meshmoe.mesh.placement.router import Router, Routes
+from meshmoe.routes.balance import RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.sharing.drivers.pass_budget import PassBudget
 from meshmoe.sharing.drivers.placement import PlacementDriver
-from meshmoe.transport.messages import LayerRange
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.native.exchange import Exchange, build_digest, derive, has_fast_aegis
 from meshmoe.network.transfers.calls import CallTable
-from meshmoe.transport.base import Parcel, start_unless_closed
+from meshmoe.tasks import start_unless_closed
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GroupAnswer, GroupConnect, GroupInvite
 from meshmoe.transport.messenger import Messenger

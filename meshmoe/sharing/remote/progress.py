@@ -22,7 +22,7 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.network.transfers.calls import CallTable, LateError
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 from meshmoe.transport.messages import PROGRESS_CALLS_MAX, PipelineCall, PipelineProgress
 from meshmoe.transport.messenger import Messenger
 

@@ -30,7 +30,8 @@ from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
 from meshmoe.network.transfers.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
 from meshmoe.sharing.remote.progress import ProgressReporter
-from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
+from meshmoe.tasks import start_unless_closed
+from meshmoe.transport.base import Parcel, QueueFullError
 from meshmoe.transport.codec import Decoded, TensorFrame
 from meshmoe.transport.messages import (
     CallCancel,

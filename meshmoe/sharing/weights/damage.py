@@ -27,7 +27,7 @@ from meshmoe.network.activity import IDLE_BEAT_S
 from meshmoe.network.peers import GossipDriver
 from meshmoe.state.paths import KV_FILES, weight_dirs
 from meshmoe.state.saved_prompts import forget_prompts
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 logger = logging.getLogger(__name__)
 

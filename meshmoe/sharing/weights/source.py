@@ -26,8 +26,8 @@ from meshmoe.library.hub_cache import cached_repository
 from meshmoe.library.needs import DTYPES, drafter_bytes, needs_of
 from meshmoe.library.places import modelfile_named
 from meshmoe.library.removal import mark_in_use
-from meshmoe.mesh.memory.division import expert_memory_bytes, holds_whole_model
-from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.memory.division import expert_memory_bytes, holds_whole_model
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint

@@ -20,7 +20,7 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.network.transfers.transfer import UnitClient
-from meshmoe.transport.base import start_unless_closed
+from meshmoe.tasks import start_unless_closed
 from meshmoe.transport.codec import Frame
 
 logger = logging.getLogger(__name__)

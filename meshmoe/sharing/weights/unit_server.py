@@ -23,7 +23,8 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import unit_name
-from meshmoe.transport.base import Parcel, start_unless_closed
+from meshmoe.tasks import start_unless_closed
+from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import UnitChunk, UnitLacking, UnitRequest
 from meshmoe.transport.messenger import Messenger

@@ -25,6 +25,7 @@ import zmq
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.tasks import open_service_nursery
 from meshmoe.transport.base import (
     LANE_LIMITS,
     LinkStats,
@@ -37,7 +38,6 @@ from meshmoe.transport.base import (
     Transport,
     UnreachableError,
     checked_parcel,
-    open_service_nursery,
 )
 from meshmoe.transport.codec import Frame
 from meshmoe.transport.emulation.link_model import Arrival, LinkModel

@@ -17,7 +17,8 @@ from trio.socket import SocketType
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, UnreachableError, next_beat
+from meshmoe.tasks import next_beat
+from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, UnreachableError
 from meshmoe.transport.splice import splice
 from meshmoe.transport.tunnels import OPEN_S, Tunnels
 from meshmoe.transport.zmq.dialling import Dialler

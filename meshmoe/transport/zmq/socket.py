@@ -34,10 +34,11 @@ import trio
 import zmq
 
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Lane
-from meshmoe.transport.base import Parcel, PeerStats, Turns, run_soon
+from meshmoe.core.messages import PARCEL_BYTES_MAX, Lane
+from meshmoe.tasks import run_soon
+from meshmoe.transport.base import Parcel, PeerStats, Turns
 from meshmoe.transport.callers import Callers
-from meshmoe.transport.codec import PARCEL_BYTES_MAX, Frame, unseal
+from meshmoe.transport.codec import Frame, unseal
 from meshmoe.transport.keyring import (
     KEY_BYTES,
     GuestRateLimiter,

@@ -25,6 +25,7 @@ import zmq
 from meshmoe.core.errors import WireError, should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.tasks import next_beat, open_service_nursery
 from meshmoe.transport.base import (
     CALL_BACK,
     THROUGH_MEMBERS,
@@ -35,8 +36,6 @@ from meshmoe.transport.base import (
     PeerStats,
     SendParcel,
     UnreachableError,
-    next_beat,
-    open_service_nursery,
 )
 from meshmoe.transport.callers import CALLS_BACK
 from meshmoe.transport.codec import CODEC, Frame, seal, unseal

@@ -7,7 +7,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.status.schema import LinkStatus
 

@@ -20,7 +20,7 @@ from meshmoe.cli.starting import model_offers
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.recommended import RECOMMENDED, full_name
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from tests.api.scripted import ScriptedService
 from tests.cli.terminal import Terminal
 from tests.library.hub.hub_support import open_hub

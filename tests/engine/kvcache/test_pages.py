@@ -14,8 +14,8 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS, ROWS_MAX, BlockLayout, Win
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.lab.sim.engine.audit import pool_damage
-from meshmoe.mesh.memory.division import divide_memory
-from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 
 # Three sizes of pages, and a layer without any.
 OFFSETS = [0, 48, 96, 112, 112, 160, 184]

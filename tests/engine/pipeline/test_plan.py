@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
 from meshmoe.engine.pipeline.plan import chunk_plan, chunk_work, decode_plan, efficient_rows, rows_within
 from meshmoe.engine.pipeline.times import RouteTimes, StepTime
-from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
+from meshmoe.routes.stages import HOME, PipelineCosts, Stage
 
 
 def costs_of(*times_s, **fields):

@@ -7,14 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.routing.choice import AssignedRoute, Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.placement.balance import RouteLoad, RouteOffer, RouteSpeed
-from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.transport.messages import LayerRange
+from meshmoe.routes.balance import ROUTE_CHANGE_S, RouteLoad, RouteOffer, RouteSpeed
 
 HERE = ()
 B = ((LayerRange("b", 0, 4),),)
@@ -278,7 +277,7 @@ def test_no_healthy_route_would_end_a_request_much_sooner(situation):
         return
     assert choice.wanted == choice.destination and choice.wanted.queue == choice.wanted.pipelines
     assert choice.current == (history.running_on if choice.is_leaving else choice.destination)
-    share, change_s = (0.949, 0.0) if history.before is None else (0.749, SETTINGS.route_change_s)
+    share, change_s = (0.949, 0.0) if history.before is None else (0.749, ROUTE_CHANGE_S)
     assert min(times_s.values()) + change_s >= share * times_s[choice.destination.queue]
 
 

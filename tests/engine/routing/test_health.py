@@ -1,7 +1,7 @@
 """How long failures are remembered."""
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.routing.health import Avoided, RouteHealth
-from meshmoe.transport.messages import LayerRange
 
 
 def avoided_s(health, failed_s):

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import torch
 import trio
 
+from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError
 from meshmoe.engine.runtime.thread import open_compute
 from meshmoe.engine.scheduler.layer_server import RUNNING_S, LayerServer
-from meshmoe.transport.messages import SequenceRows
 
 
 def test_a_step_that_comes_while_the_next_is_chosen_waits():

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
+from meshmoe.routes.balance import RouteOffer, RouteSpeed
 from meshmoe.sharing.drivers.routes import pipelines_of
 from tests.engine.scheduler.virtual_mesh import CPU, note_tokens, tokens
 

@@ -11,6 +11,7 @@ import trio
 
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.routing.choice import History, Loads, choose
 from meshmoe.engine.routing.health import Avoided
@@ -26,7 +27,6 @@ from meshmoe.lab.sim.engine.models import load_kind
 from meshmoe.lab.sim.engine.network import Network
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
 from meshmoe.lab.sim.engine.threads import Simulation
-from meshmoe.transport.messages import LayerRange
 from tests.engine.support import complete, request
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.

@@ -16,7 +16,7 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.engine.runtime import job as job_module
 from meshmoe.engine.scheduler import kv_transfers, route_queues, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
-from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S
+from meshmoe.routes.stages import CHUNK_LAYER_S
 from meshmoe.sharing.drivers.routes import pipelines_of
 from meshmoe.sharing.remote.kv.exchange import KvExchange
 from meshmoe.sharing.remote.server import Server

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence
 from meshmoe.engine.kvcache.layout import BlockLayout, Windows
 from meshmoe.engine.pipeline.times import RouteTimes, StepTime, assumed_costs
@@ -23,7 +24,6 @@ from meshmoe.engine.scheduler.step_plan import (
     affordable_rows,
     plan_step,
 )
-from meshmoe.transport.messages import LayerRange
 
 CPU = SimpleNamespace(
     gpu=None,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.recommended import recommended_model
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED
+from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times

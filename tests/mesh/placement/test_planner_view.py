@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from meshmoe.mesh.gossip.messages import Hardware, Link
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.placement.cost.inputs import ROW_SHARE, UNKNOWN, ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.inputs import UNKNOWN, ModelBytes, OwnUse
 from meshmoe.mesh.placement.messages import pack_held, unpack_held
 from meshmoe.mesh.placement.router import Router
 from meshmoe.mesh.placement.view import planner_view_of
+from meshmoe.routes.stages import ROW_SHARE
 from tests.mesh.placement.views import MODEL, A, B, C, see, view
 
 

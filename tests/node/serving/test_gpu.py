@@ -12,6 +12,7 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload import pinning
@@ -24,7 +25,6 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration
-from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.node.support import GREEDY, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 import trio
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.transport.messages import LayerRange
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling
 from tests.node.support import SEEDED, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines

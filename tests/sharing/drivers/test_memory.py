@@ -11,13 +11,13 @@ from trio.testing import MockClock
 
 from meshmoe.cli.views.status_view import show_status
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.messages import LayerRange
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_workspaces
-from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 
 GIB = 1 << 30

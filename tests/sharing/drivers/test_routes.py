@@ -11,6 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout
 from meshmoe.engine.routing.choice import History, Loads, choose
@@ -20,7 +21,6 @@ from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.gossip.messages import Load, LongestRoute
 from meshmoe.sharing.drivers import routes
 from meshmoe.sharing.drivers.routes import PipelineRoutes
-from meshmoe.transport.messages import LayerRange
 from tests.mesh.placement.unequal_meshes import WHOLE, holding, machine, mesh_with
 
 LAYOUT = BlockLayout(range(len(WHOLE) + 1))

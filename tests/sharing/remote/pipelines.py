@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
+from meshmoe.routes.stages import PipelineCosts, Stage
 
 
 def slow(*families):

@@ -12,13 +12,12 @@ from hypothesis import strategies as st
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import HEADER_BYTES_MAX, PARCEL_BYTES_MAX, Lane
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.network.transfers.calls import CallTable, pack_tensor, split_call, unpack_tensor
 from meshmoe.network.transfers.peer_times import DEADLINE_S_MIN
 from meshmoe.sharing.remote.client import CallTimeouts, Client
-from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 from meshmoe.transport.messages import CallCancel, CallFailed, ExpertCall, ExpertReply
 from meshmoe.transport.messenger import Messenger
 from tests.transport.memory import MemoryHub

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.native.relay import RelayAnswer
 from meshmoe.engine.backends.peer_calls import PeerCalls
 from meshmoe.engine.generation import GenerationStats
@@ -16,7 +17,6 @@ from meshmoe.engine.runtime.thread import open_compute
 from meshmoe.network.transfers.calls import CallTable, CallTimeouts
 from meshmoe.network.transfers.peer_times import PeerTimes
 from meshmoe.sharing.remote.direct import Chain, DirectCalls
-from meshmoe.transport.messages import LayerRange, SequenceRows
 
 
 def step(length, rows=1):

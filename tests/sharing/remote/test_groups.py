@@ -11,6 +11,7 @@ import torch
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.group import Leader, StepGain
 from meshmoe.engine.backends.native.group_trial import StepTimes
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
@@ -20,12 +21,11 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.routing.choice import Reason
 from meshmoe.engine.scheduler.kv_transfers import TAIL_TOKENS
 from meshmoe.engine.speculative import OFF, DraftMode
-from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.routes.balance import RouteOffer, RouteSpeed
 from meshmoe.sharing.drivers.group import timing
 from meshmoe.sharing.drivers.group.leading import Leading
 from meshmoe.sharing.remote import group_links
-from meshmoe.transport.messages import LayerRange
 from tests.node.support import generating
 from tests.sharing.remote.groups import formed, led, passes, run
 from tests.sharing.remote.kv.conftest import patient  # noqa: F401

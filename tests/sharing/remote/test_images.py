@@ -8,8 +8,8 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.transport.messages import LayerRange
 from tests.node.support import generating, open_test_mesh
 from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
@@ -25,7 +26,6 @@ from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.speculative import OFF, DraftMode, DraftSequence
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import SEEDED, generating

@@ -12,7 +12,7 @@ import torch
 import trio
 
 from meshmoe.core.config import LinkShape
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, LayerRange, SequenceRows
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.pipeline.times import RouteTimes
 from meshmoe.engine.routing.health import RouteHealth
@@ -20,7 +20,7 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.network.transfers.calls import CallTable, pack_tensor
 from meshmoe.transport.emulation.links import open_impaired_transport
-from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed, PipelineReply, SequenceRows
+from meshmoe.transport.messages import PipelineCall, PipelineFailed, PipelineReply
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import fix_routes, run_pipelines, slow

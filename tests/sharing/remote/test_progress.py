@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.network.transfers.calls import CallTable, LateError, Question
 from meshmoe.sharing.remote.progress import REMEMBER_S, SILENCE_S, TRANSIT_FACTOR, ProgressReporter, ProgressWatch
-from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineProgress, SequenceRows
+from meshmoe.transport.messages import PipelineCall, PipelineProgress
 from meshmoe.transport.messenger import Messenger
 from tests.lab.mock_clock import mock_clock_test
 from tests.transport.memory import MemoryHub

@@ -12,9 +12,9 @@ from trio.testing import MockClock
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.messages import PARCEL_BYTES_MAX, Endpoints, Lane
 from meshmoe.transport.base import UnreachableError
-from meshmoe.transport.codec import FRAMES_MAX, PARCEL_BYTES_MAX, seal
+from meshmoe.transport.codec import FRAMES_MAX, seal
 from meshmoe.transport.zmq import transport as zmq_transport
 from meshmoe.transport.zmq.options import DEFAULT_KNOBS
 from meshmoe.transport.zmq.transport import open_zmq_transport

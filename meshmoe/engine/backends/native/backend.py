@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from meshmoe.core.errors import WireError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.messages import LayerRange
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.base import Backend
@@ -47,12 +48,11 @@ from meshmoe.engine.kvcache.state import split_budget
 from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
-from meshmoe.mesh.placement.cost.inputs import CPU_CHUNK_ROWS_MAX
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import ROW, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
-from meshmoe.transport.messages import LayerRange
+from meshmoe.routes.stages import CPU_CHUNK_ROWS_MAX
 
 _log = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
-from meshmoe.mesh.memory import needs
-from meshmoe.mesh.memory.division import TRUNK_SHARE_MIN, context_loss, divide_memory
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED, NodeMemory
+from meshmoe.memory import needs
+from meshmoe.memory.division import TRUNK_SHARE_MIN, context_loss, divide_memory
+from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED, NodeMemory
 from meshmoe.native.gpu import RESERVE_BYTES_MIN, Device, GpuError
 
 _WORKING_BYTES_MAX = 3 << 30
@@ -66,7 +66,7 @@ class DivisionInputs(NamedTuple):
 
 
 class GpuRoom(NamedTuple):
-    """The arguments of `meshmoe.mesh.memory.needs.MemoryOffer.with_gpus`."""
+    """The arguments of `meshmoe.memory.needs.MemoryOffer.with_gpus`."""
 
     vram_bytes: int
     added_bytes: int

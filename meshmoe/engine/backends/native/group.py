@@ -26,14 +26,12 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import LayerIndex, NodeName
+from meshmoe.core.messages import CHUNK_ROWS_MAX, STEP_ROWS_MAX, LayerIndex, NodeName, SequenceRows
 from meshmoe.engine.backends.batch import Columns, Run, sequence_rows
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
-from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
 from meshmoe.native.library import ModelTable, WorkspaceTable, locked_library
-from meshmoe.transport.messages import STEP_ROWS_MAX, SequenceRows
 
 _SHARE_MAX = 1000
 SHARE_MIN = 30

@@ -30,13 +30,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import RelayKey
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.runtime.job import Job, JobLoop, Wakeup
 from meshmoe.native.library import ROW, library, locked_library
-from meshmoe.transport.messages import SequenceRows
 
 RELAY_ROWS_MAX = 64
 NODES_MAX = 64

@@ -37,7 +37,7 @@ import zmq
 from meshmoe.core.config import Capacity
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, LayerRange, SequenceRows
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.peer_calls import PeerCalls
@@ -54,7 +54,7 @@ from meshmoe.node.node import Node
 from meshmoe.sharing.drivers import placement as placement_driver
 from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.codec import CODEC, Frame, seal, unseal
-from meshmoe.transport.messages import ExpertCall, ExpertReply, ExpertRows, LayerRange, SequenceRows
+from meshmoe.transport.messages import ExpertCall, ExpertReply, ExpertRows
 from meshmoe.transport.zmq.transport import open_zmq_transport
 
 HIDDEN = 4096

@@ -37,7 +37,7 @@ from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.kernels import as_in_a_node, decode_rate, timed_tokens
 from meshmoe.lab.bench.turns import Progress
-from meshmoe.mesh.memory.division import MEMORY_SHARE
+from meshmoe.memory.division import MEMORY_SHARE
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device, GpuMemory
 from meshmoe.native.packed_files import PackedFiles

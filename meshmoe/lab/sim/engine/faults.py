@@ -13,6 +13,7 @@ from random import Random
 import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
@@ -23,10 +24,9 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.models import Model
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
-from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
-from meshmoe.mesh.placement.cost.stages import PipelineCosts
+from meshmoe.routes.balance import RouteOffer, RouteSpeed
+from meshmoe.routes.stages import PipelineCosts
 from meshmoe.transport.codec import CODEC, Frame
-from meshmoe.transport.messages import LayerRange
 
 _FAULTS = ("route", "delay", "cut", "crash", "migration", "failure", "rewrite")
 

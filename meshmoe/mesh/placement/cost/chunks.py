@@ -18,22 +18,14 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.mesh.placement.cost.groups import Group, group_prefill_times
-from meshmoe.mesh.placement.cost.inputs import (
-    CHUNK_LAYER_S,
-    CHUNK_ROWS,
-    CPU_CHUNK_ROWS_MAX,
-    LONG_CHUNK_ROWS,
-    Floats,
-    Ints,
-    Mask,
-    MeshCosts,
-)
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import chunk_miss_times
 from meshmoe.mesh.placement.cost.prefill import ComputeTimes, chunk_times
 from meshmoe.mesh.placement.cost.routing import balanced_routes
-from meshmoe.mesh.placement.cost.stages import steps_in_flight_max
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.routes.balance import ROUTE_CHANGE_S
+from meshmoe.routes.stages import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX, steps_in_flight_max
 
 
 class ChunkPace(NamedTuple):
@@ -156,7 +148,7 @@ class ChunkCosts:
 
     def change_s(self, home: int, decode_route: Ints) -> float:
         """Return the time that a request takes to continue on the route of its decode steps."""
-        return self.prefill_s(home, decode_route, self.rows) + SETTINGS.route_change_s
+        return self.prefill_s(home, decode_route, self.rows) + ROUTE_CHANGE_S
 
 
 def stage_order(costs: LayerCosts) -> list[int]:

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.memory.division import divide_memory
+from meshmoe.memory.division import divide_memory
 from meshmoe.mesh.placement.cost.gpu_memory import expert_times
 from meshmoe.mesh.placement.cost.inputs import (
     CALLS_MAX,
@@ -23,7 +23,6 @@ from meshmoe.mesh.placement.cost.inputs import (
     HOP_S,
     MACHINE_KEY,
     PROMPT_ROWS,
-    RESPONSE_TOKENS,
     DiskCosts,
     Floats,
     GpuCosts,
@@ -37,6 +36,7 @@ from meshmoe.mesh.placement.cost.inputs import (
 )
 from meshmoe.mesh.placement.cost.routing_sample import uniform_calls
 from meshmoe.mesh.placement.exchange_space import exchange_bytes
+from meshmoe.routes.stages import RESPONSE_TOKENS
 
 _DENSE_CALLS = 2
 """The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""

@@ -18,8 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.core.messages import CHUNK_ROWS_MAX
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.routes.stages import RESPONSE_TOKENS, ROW_SHARE
 
 type Floats = NDArray[np.float64]
 type Ints = NDArray[np.int64]
@@ -41,22 +42,9 @@ that when they compete with such calls."""
 PROMPT_ROWS = 4.0
 """The default number of prefill rows per generated token, not counting cached prefixes."""
 
-RESPONSE_TOKENS = 256
-"""The default length of a response."""
-
 CHUNK_ROWS = 128
 LONG_CHUNK_ROWS = 256
 """The smallest size of a prompt's chunks that a route gets, and the same if chunks wait for a disk or for experts."""
-
-CPU_CHUNK_ROWS_MAX = 2048
-"""The largest size on a route without a GPU."""
-
-CHUNK_LAYER_S = 0.5
-"""How long a CPU may compute one layer of a chunk. A short prompt or a cancellation may have to wait this long."""
-
-ROW_SHARE = 1 / 8
-"""The time of each further row relative to the first. Computing eight rows takes about as long as reading the
-weights."""
 
 COMPACT_SLOWER = 3.5
 """How many times as long a decode step takes for a compact IQ expert as for an expanded one."""
@@ -213,7 +201,7 @@ class Machine:
         kv_tokens: The longest sequence that its KV cache can hold.
         mtp_reads_prompts: Whether its MTP layer needs the final hidden states of all tokens of its prompts.
         offer: Its memory for the whole model. With that, ``memory_bytes`` is only an upper limit, and the trunk and
-            the context of its layers come before second copies; see `meshmoe.mesh.memory.division.divide_memory`.
+            the context of its layers come before second copies; see `meshmoe.memory.division.divide_memory`.
         gpu_miss_factor: The calls that miss its GPU, relative to
             `meshmoe.mesh.placement.cost.gpu_memory.usual_miss_shares`.
     """

@@ -23,7 +23,7 @@ from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.native.packed_cache import reserved_disk_bytes
 from meshmoe.network.peers import Peers
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
-from meshmoe.transport.base import next_beat
+from meshmoe.tasks import next_beat
 
 logger = logging.getLogger(__name__)
 

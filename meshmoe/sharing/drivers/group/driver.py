@@ -12,6 +12,7 @@ from random import Random
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.placement.observer import GROUP_REFRESH_S
@@ -28,7 +29,6 @@ from meshmoe.sharing.remote.group_links import NOT_YET, BlockedError, GroupLinks
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.transport.group_messages import GroupInvite
-from meshmoe.transport.messages import LayerRange
 
 _INTERVAL_S_MIN = 0.5
 """The shortest interval between two decisions."""

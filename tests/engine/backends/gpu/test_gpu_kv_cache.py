@@ -15,7 +15,7 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
 from meshmoe.state.offers import with_kv_limit

@@ -33,8 +33,8 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
-from meshmoe.mesh.memory.division import expert_memory_bytes
-from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.memory.division import expert_memory_bytes
+from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import gpu_probe, packed_files
 from meshmoe.native.gpu import GpuError

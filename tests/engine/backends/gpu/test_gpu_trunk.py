@@ -26,8 +26,8 @@ from meshmoe.lab.bench.gpu.measure import fill, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_gguf import byte_vocabulary
 from meshmoe.library.needs import needs_of_loaded
-from meshmoe.mesh.memory.division import divide_memory, kv_bytes_reserved
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.division import divide_memory, kv_bytes_reserved
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_model import GpuModel

@@ -12,6 +12,7 @@ from safetensors.torch import load, save_file
 from transformers import AutoModelForCausalLM
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.drafters.assistant import Assistant, AssistantDrafts
 from meshmoe.engine.draft_loading import attach_mtp, draft_warning, with_draft_model
 from meshmoe.engine.engine import EngineLimits, open_engine
@@ -20,7 +21,6 @@ from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import open_mtp_files
-from meshmoe.transport.messages import LayerRange
 from tests.engine.batches import Bench
 from tests.engine.support import complete, pool_of
 from tests.model.mtp_layers import assistant_as_gguf, make_assistant

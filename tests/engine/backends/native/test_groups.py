@@ -19,6 +19,7 @@ import pytest
 import torch
 
 from meshmoe.core.errors import WireError
+from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.group import GroupPass, GroupRun, Leader
 from meshmoe.engine.loaded_model import load_model
@@ -29,7 +30,6 @@ from meshmoe.lab.models import tiny
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.exchange import Exchange, has_fast_aegis
 from meshmoe.native.matrix import PANEL
-from meshmoe.transport.messages import SequenceRows
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling

@@ -13,6 +13,7 @@ import torch
 import zmq
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.relay import Relay, pack_hops
 from meshmoe.engine.backends.native.residents import ResidentExperts
@@ -21,7 +22,6 @@ from meshmoe.engine.runtime.job import StopFlag
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool, WorkspaceTable, library
-from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.support import pool_of
 
 HERE, THERE = NodeId("here"), NodeId("there")

@@ -1,7 +1,7 @@
 """Helpers for requests that reuse a prefix from another node."""
 
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, SNAPSHOT_TOKENS
-from meshmoe.transport.messages import LayerRange
 
 
 def at(node, begin=1, end=3):

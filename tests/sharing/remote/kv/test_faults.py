@@ -7,14 +7,13 @@ import pytest
 import trio
 
 from meshmoe.cli.views.status_summary import summary_lines
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, LayerRange
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Prefix
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.sharing.remote.kv.pull import Want
 from meshmoe.transport.kv_messages import KvData, KvProbe, KvRead
 from meshmoe.transport.link_rates import LinkRates
-from meshmoe.transport.messages import LayerRange
 from tests.sharing.remote.kv.support import ENDLESS, LONG, SHORT, ask, contexts, expected, full_blocks, run_mesh, until
 from tests.sharing.remote.pipelines import run_pipelines
 

@@ -18,7 +18,7 @@ from meshmoe.core.system import Memory, system
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, gpu_room, lone_memory
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.recommended import RECOMMENDED
-from meshmoe.mesh.memory.division import (
+from meshmoe.memory.division import (
     context_loss,
     divide_memory,
     holdable_bytes,
@@ -27,10 +27,10 @@ from meshmoe.mesh.memory.division import (
     missing_bytes,
     usable_offer,
 )
-from meshmoe.mesh.memory.limits import Limit
-from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED, holds
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.limits import Limit
+from meshmoe.memory.lone import resident_bytes, wanted_ram_bytes
+from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED, holds
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
 from meshmoe.planning.machines import offer_of
 from meshmoe.planning.topology import TopologyNode

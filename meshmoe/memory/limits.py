@@ -1,4 +1,4 @@
-"""The rules that limit the numbers of `meshmoe.mesh.memory.division`, as ``meshmoe status -v`` shows them."""
+"""The rules that limit the numbers of `meshmoe.memory.division`, as ``meshmoe status -v`` shows them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_MIN, Machine, NodeMemory, default_tokens, holds
+from meshmoe.memory.machine import CONTEXT_TOKENS_MIN, Machine, NodeMemory, default_tokens, holds
 
 _ROUNDING_TOKENS = 64
 """Two KV blocks of a cache are spare, so a context may differ from its aim by this much."""

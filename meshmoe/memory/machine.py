@@ -1,4 +1,4 @@
-"""What one node can do with its memory, whatever the others have. `meshmoe.mesh.memory.division` combines the nodes."""
+"""What one node can do with its memory, whatever the others have. `meshmoe.memory.division` combines the nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from meshmoe.core.config import Capacity
-from meshmoe.mesh.memory.needs import STATES_MAX, STATES_MIN, ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.memory.needs import STATES_MAX, STATES_MIN, ContextNeeds, MemoryOffer, ModelNeeds
 
 CONTEXT_TOKENS_WANTED = 65_536
 """The default context. A coding agent's first prompt can take half of it."""

@@ -12,6 +12,19 @@ from typing import NamedTuple
 HOME = ""
 """The name of the stage on the node that owns the requests. It includes the output head."""
 
+RESPONSE_TOKENS = 256
+"""The default length of a response."""
+
+CPU_CHUNK_ROWS_MAX = 2048
+"""The largest chunk of a prompt on a route without a GPU."""
+
+CHUNK_LAYER_S = 0.5
+"""How long a CPU may compute one layer of a chunk. A short prompt or a cancellation may have to wait this long."""
+
+ROW_SHARE = 1 / 8
+"""The time of each further row relative to the first. Computing eight rows takes about as long as reading the
+weights."""
+
 _IN_FLIGHT_MIN = 4
 
 

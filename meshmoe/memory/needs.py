@@ -1,4 +1,4 @@
-"""The inputs of `meshmoe.mesh.memory.division`: what a model needs, and what a node offers."""
+"""The inputs of `meshmoe.memory.division`: what a model needs, and what a node offers."""
 
 from __future__ import annotations
 

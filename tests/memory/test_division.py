@@ -7,15 +7,15 @@ from hypothesis import strategies as st
 
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.recommended import recommended_model
-from meshmoe.mesh.memory.division import (
+from meshmoe.memory.division import (
     divide_memory,
     expert_memory_bytes,
     holdable_bytes,
     kv_bytes_reserved,
     missing_bytes,
 )
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED
-from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED
+from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 
 GIB = 1 << 30
 

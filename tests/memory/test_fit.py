@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import CapacityError
-from meshmoe.mesh.memory.division import holdable_bytes, missing_bytes
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import holdable_bytes, missing_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 IQ = ModelNeeds(trunk_bytes=100, expert_bytes=1000, expert_bytes_max=10, compact_bytes=500)
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.mesh.gossip.messages import Grouping
-from meshmoe.mesh.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.mesh.placement.router import Router
+from meshmoe.routes.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
 
 SPEED = RouteSpeed(prefill_s=0.01, token_s=0.1, further_s=0.05)

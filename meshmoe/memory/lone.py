@@ -1,6 +1,6 @@
 """The memory that a model wants on one node, which decides whether other models are unloaded for it.
 
-`meshmoe.mesh.memory.division` divides the memory that a node has. These functions ask it how much the node would need.
+`meshmoe.memory.division` divides the memory that a node has. These functions ask it how much the node would need.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from bisect import bisect_left
 
 from msgspec.structs import replace
 
-from meshmoe.mesh.memory.division import divide_memory
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 _CONTEXT_TOKENS_MIN = 4096
 """Idle models are unloaded to give a new one this context or ``--context``, or its own if that is shorter."""

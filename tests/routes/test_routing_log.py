@@ -1,6 +1,6 @@
 import numpy as np
 
-from meshmoe.mesh.placement.demand import ROUTED_TOKENS_MAX, RoutingLog
+from meshmoe.routes.routing_log import ROUTED_TOKENS_MAX, RoutingLog
 
 
 def test_passes_are_taken_once_in_order():

@@ -15,7 +15,12 @@ from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from typing import NamedTuple
 
-from meshmoe.mesh.placement.settings import SETTINGS
+MARGIN = 0.05
+"""The share of the time that any change must save. A lower value follows noise, a higher one leaves speed unused."""
+
+ROUTE_CHANGE_S = 1.0
+"""What it takes a request to change its route, besides moving its KV cache. A higher value keeps longer prompts on the
+route of their decode steps."""
 
 _BLOCKS_MAX = 16384
 """The most KV blocks that are remembered for each route. A route's nodes may have dropped some of them."""
@@ -115,7 +120,7 @@ class Balancer[Route: Hashable]:
         def time_s(choice: RouteChoice[Route]) -> float:
             offer = offers[choice.route]
             copied = choice.cached_tokens - cached[choice.route]
-            copy_s = copied * offer.speed.copy_s + SETTINGS.route_change_s if copied else 0.0
+            copy_s = copied * offer.speed.copy_s + ROUTE_CHANGE_S if copied else 0.0
             # Tokens that another route has cached count twice, because computing them again also delays later requests.
             tokens = prompt_tokens - choice.cached_tokens + most_cached - choice.cached_tokens
             return copy_s + offer.end_s(loads.get(choice.route, RouteLoad()), tokens, response_tokens)
@@ -126,7 +131,7 @@ class Balancer[Route: Hashable]:
         times_s = {choice: time_s(choice) for choice in in_place + with_copy}
         # If no cache would be lost, a margin would give the first route more than its part of a burst.
         if most_cached or not loads.get(kept.route, RouteLoad()).requests:
-            times_s[kept] *= 1 - SETTINGS.margin
+            times_s[kept] *= 1 - MARGIN
         return times_s
 
     def cached_tokens(self, route: Route, digests: Sequence[bytes], *, only_computed: bool = False) -> int:

@@ -31,8 +31,8 @@ from typing import NamedTuple
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.units import format_size
-from meshmoe.mesh.memory.limits import MemoryLimits, limits_of
-from meshmoe.mesh.memory.machine import (
+from meshmoe.memory.limits import MemoryLimits, limits_of
+from meshmoe.memory.machine import (
     CONTEXT_TOKENS_MIN,
     CONTEXT_TOKENS_WANTED,
     Machine,
@@ -43,7 +43,7 @@ from meshmoe.mesh.memory.machine import (
     largest,
     tokens_in,
 )
-from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 MEMORY_SHARE = 0.8
 """The share of its memory that a node is assumed to give to weights if it makes no offer."""
