@@ -48,6 +48,7 @@ from meshmoe.network.reach_driver import ReachDriver
 from meshmoe.network.restarts import RestartWatch
 from meshmoe.network.roster_driver import RosterDriver, read_roster
 from meshmoe.network.transfers.calls import CallTable
+from meshmoe.network.transfers.forwarding import ArrivingTrunks
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.state.security import Security
@@ -133,6 +134,7 @@ class Network:
         roster: Remembers the members while they are off.
         restarts: Keeps the places of members that are restarting.
         pacer: Makes background transfers yield to inference.
+        arriving: The trunks that this node is fetching, and passes on meanwhile.
         unit_client: Fetches the weights of the shared model.
         basis: This node's model and arithmetic; None unless the shared model is open.
         on_other_model: Called when a member has come back with another model.
@@ -186,7 +188,8 @@ class Network:
         self.roster = RosterDriver(self.peers, self.gossip, settings.state_dir)
         self.restarts = RestartWatch(self.messenger, self.gossip, node)
         self.pacer = WeightPacer()
-        self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, pacer=self.pacer)
+        self.arriving = ArrivingTrunks()
+        self.unit_client = self.client_for(None)
         answer_probes(self.messenger, self.peers.rates)
         self._prober: LinkProber | None = None
         if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
@@ -214,7 +217,11 @@ class Network:
 
     def fetch_weights_of(self, digest: str) -> None:
         """Have `unit_client` ask for a model from now on. A peer that serves another one lacks its units."""
-        self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, digest, self.pacer)
+        self.unit_client = self.client_for(digest)
+
+    def client_for(self, digest: str | None) -> UnitClient:
+        """Return a new client for a model's weights, or with None, for those of whichever model the peers serve."""
+        return UnitClient(self.messenger, self.calls, self.peers.observe_transfer, digest, self.pacer, self.arriving)
 
     def attach(self, basis: ModelFingerprint) -> None:
         """Compute with the peers that have the same weights and arithmetic, until `detach`."""

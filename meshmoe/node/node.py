@@ -259,7 +259,7 @@ class Node:
             greeter = JoinClient(messenger, network.admission, self.switcher.receive)
             JoinServer(messenger, network.membership, greetings.welcome, nursery.start_soon, network.admission)
             self.shared.network = network
-            self.unit_server = UnitServer(messenger, None, network.pacer)
+            self.unit_server = UnitServer(messenger, None, network.pacer, network.arriving)
             self.hand_over = HandOver(self.switcher, network, self.unit_server, settings.state_dir)
             self.shared.update()  # Its report precedes all other entries, so peers never see that missing.
             self.models.connect(network, nursery)

@@ -279,6 +279,8 @@ class UnitRequest(CallMessage, frozen=True, tag="want"):
     """The model that the mesh is preparing to switch to. Absent for the model that it serves."""
     more: Annotated[tuple[ExpertIndex, ...], Meta(max_length=EXPERTS_PER_CHUNK_MAX)] = ()
     """Further experts of the same layer, if the unit is an expert and all fit into one chunk. They follow it there."""
+    may_refer: bool = False
+    """Whether the answer for a piece of the trunk may name another node that is fetching it."""
 
 
 class UnitChunk(CallMessage, frozen=True, tag="chunk"):
@@ -295,6 +297,8 @@ class UnitLacking(CallMessage, frozen=True, tag="lacking"):
     """The callee does not have the unit, or no longer has it. Bulk lane."""
 
     unit: Unit
+    reader: NodeName | None = None
+    """If the callee has it after all, a node that is fetching the same piece, and is to be asked instead."""
 
 
 class LinkProbe(CallMessage, frozen=True, tag="link_probe"):

@@ -226,9 +226,24 @@ class PartialStore(WeightSource):
             raise
         self._checks.trust(unit, incoming.state.checksums)
         self._unsynced.forget(unit)
+        self._add(unit)
         with self._lock:
             self._incoming.pop(unit, None)
-        self._add(unit)
+
+    def received_bytes(self, unit: UnitName) -> int:
+        """Return how much there is of a unit that is complete or being received."""
+        with self._lock:
+            incoming = self._incoming.get(unit)
+        if incoming is not None:
+            return incoming.received_bytes
+        return self.unit_bytes(unit) if self.has_unit(unit) else 0
+
+    def read_received(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read a range within `received_bytes`, without verifying it. Raises `CheckpointError`."""
+        path = self.directory / unit.path
+        with suppress(CheckpointError):  # It has been finished meanwhile.
+            return read_range(path.with_name(f"{path.name}.part"), offset_bytes, length_bytes)
+        return read_range(path, offset_bytes, length_bytes)
 
     def require_space(self, experts: ExpertSet, incoming: ExpertSet) -> None:
         """Make sure that some experts can be stored, along with all others that are ``incoming``.

@@ -2,19 +2,21 @@
 
 A few requests are in flight at once (`meshmoe.network.transfers.credit`), enough to keep the link busy over a round
 trip. `UnitClient.fetch` gets the units that a node needs before it can serve. Their pieces are stored in order, so that
-a transfer can be resumed from another peer or after a restart. `UnitClient.fetch_experts` gets a batch of experts into
-memory, for custody (`meshmoe.sharing.weights.unit_intake`). Small experts share a piece.
+a transfer can be resumed from another peer or after a restart, and passed on (`meshmoe.network.transfers.forwarding`).
+`UnitClient.fetch_experts` gets a batch of experts into memory, for custody (`meshmoe.sharing.weights.unit_intake`).
+Small experts share a piece.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import batched
+from itertools import batched, count
 from typing import BinaryIO, NamedTuple
 
 import trio
@@ -28,6 +30,7 @@ from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.calls import CallTable, PeerGoneError
 from meshmoe.network.transfers.credit import CREDIT, PIECE_TIMEOUT_S, Credit
+from meshmoe.network.transfers.forwarding import TRUNK, WAIT_S, ArrivingTrunks, Following
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import Decoded, Frame
@@ -51,6 +54,14 @@ BURST_PIECES_MAX = 64
 """A transfer that never pauses reports its rate after this many pieces."""
 
 
+class _ReferredError(PeerError):
+    """The source has named another ``reader`` in place of a piece."""
+
+    def __init__(self, peer: NodeId, reader: NodeId) -> None:
+        super().__init__(f"{peer} refers to {reader}")
+        self.reader = reader
+
+
 @dataclass(slots=True)
 class _Burst:
     """Requests to one peer that overlap in time. Pauses between them would measure the pacing instead of the link."""
@@ -64,13 +75,14 @@ class _Burst:
 class _Range(NamedTuple):
     """What one request asks for: a piece of a unit from an offset on, and `UnitRequest.more`.
 
-    ``unit_bytes`` is the unit's size, or None if that is not known yet.
+    ``unit_bytes`` is the unit's size, or None if that is not known yet. See `UnitRequest` for ``may_refer``.
     """
 
     unit: UnitName
     offset: int
     unit_bytes: int | None
     more: tuple[int, ...] = ()
+    may_refer: bool = False
 
     def size_bytes(self, unit_bytes: int) -> int:
         """Return the size of the piece, given that of the unit."""
@@ -106,6 +118,7 @@ class UnitClient:
         observe_rate: Callable[[NodeId, int, float], None],
         model: str | None = None,
         pacer: WeightPacer | None = None,
+        arriving: ArrivingTrunks | None = None,
     ) -> None:
         """Create a client.
 
@@ -115,7 +128,9 @@ class UnitClient:
             observe_rate: Receives the peer, bytes and seconds of each sizable transfer.
             model: The digest of the model to ask for; None for whichever the peers serve.
             pacer: The node's pacer, which all of its clients share.
+            arriving: Through this, the node's server passes a trunk on while it arrives.
         """
+        self._arriving = arriving or ArrivingTrunks()
         self.pacer = pacer or WeightPacer()
         self._model = model
         self._messenger = messenger
@@ -155,7 +170,8 @@ class UnitClient:
         if total_bytes > size_bytes_max:
             raise WireError(f"{peer} reports that {unit} has {total_bytes} bytes, more than {size_bytes_max}")
         await trio.to_thread.run_sync(out.write, piece)
-        await self._receive(Transfer(unit, peer, len(piece), total_bytes), lambda _, piece: out.write(piece))
+        transfer = Transfer(unit, peer, len(piece), total_bytes)
+        await self._receive(transfer, lambda _, piece: out.write(piece), may_follow=False)
 
     async def fetch_experts(self, peer: NodeId, experts: ExpertSet, size_bytes: int) -> dict[ExpertId, list[Frame]]:
         """Fetch experts of one layer, which have ``size_bytes`` each. Returns each one's bytes in pieces, unverified.
@@ -203,18 +219,19 @@ class UnitClient:
         if problems:
             raise problems[0]
 
-    async def _fetch_piece(self, peer: NodeId, wanted: _Range, experts: ExpertSet = NO_EXPERTS) -> _Piece:
+    async def _fetch_piece(
+        self, peer: NodeId, wanted: _Range, experts: ExpertSet = NO_EXPERTS, *, measures_link: bool = True
+    ) -> _Piece:
         """Fetch one piece at the pace of the batch that it belongs to. Raises as `fetch_experts`."""
         size_bytes = CHUNK_BYTES if wanted.unit_bytes is None else wanted.size_bytes(wanted.unit_bytes)
         async with self.pacer.piece(peer, experts, size_bytes):
-            return await self._request(peer, wanted)
+            return await self._request(peer, wanted, measures_link=measures_link)
 
-    async def _request(self, peer: NodeId, wanted: _Range) -> _Piece:
-        with self._in_burst(peer) as burst:
+    async def _request(self, peer: NodeId, wanted: _Range, *, measures_link: bool = True) -> _Piece:
+        with self._in_burst(peer) if measures_link else nullcontext(_Burst(0.0)) as burst:
             call = self._calls.open(peer, "weights")
-            request = UnitRequest(
-                call.id, _wire_unit(wanted.unit), wanted.offset, CHUNK_BYTES, self._model, wanted.more
-            )
+            unit = _wire_unit(wanted.unit)
+            request = UnitRequest(call.id, unit, wanted.offset, CHUNK_BYTES, self._model, wanted.more, wanted.may_refer)
             try:
                 with trio.fail_after(PIECE_TIMEOUT_S):
                     await self._messenger.send(peer, Lane.BULK, request)
@@ -254,23 +271,31 @@ class UnitClient:
             PeerError: No peer supplied the unit with the right digest.
             CapacityError: The disk is full.
         """
-        await from_any_peer(unit, peers, partial(self._fetch_into, store, unit), outage_s)
+        attempts = count()
 
-    async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId) -> None:
+        async def fetch_from(peer: NodeId) -> None:
+            """Take forwarded pieces only at first, because their sender may be why that attempt has failed."""
+            await self._fetch_into(store, unit, peer, may_follow=unit == TRUNK and not next(attempts))
+
+        with self._arriving.receiving(store):
+            await from_any_peer(unit, peers, fetch_from, outage_s)
+
+    async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId, *, may_follow: bool) -> None:
         begin_bytes = await trio.to_thread.run_sync(store.begin, unit)
         total_bytes = store.unit_bytes(unit)
         transfer = Transfer(unit, peer, begin_bytes, total_bytes, begin_bytes, trio.current_time())
         self.transfers[unit] = transfer
         try:
-            await self._receive(transfer, partial(store.append, unit))
+            await self._receive(transfer, partial(store.append, unit), may_follow=may_follow)
             await trio.to_thread.run_sync(store.finish, unit)
         finally:
             del self.transfers[unit]
             store.pause(unit)
 
-    async def _receive(self, transfer: Transfer, append: Callable[[int, Frame], object]) -> None:
+    async def _receive(self, transfer: Transfer, append: Callable[[int, Frame], object], *, may_follow: bool) -> None:
         """Fetch the rest of a unit. ``append`` receives each offset and piece in order, on a thread."""
         offsets = iter(range(transfer.done_bytes, transfer.total_bytes, CHUNK_BYTES))
+        following = Following(CREDIT if may_follow else math.inf)
         stored = trio.lowlevel.ParkingLot()
         problems: list[MeshmoeError | OSError] = []
 
@@ -278,14 +303,14 @@ class UnitClient:
             """Repeatedly fetch the next unclaimed piece, and store it once all earlier pieces are stored."""
             try:
                 for offset in offsets:
-                    piece, _ = await self._fetch_piece(
-                        transfer.peer, _Range(transfer.unit, offset, transfer.total_bytes)
-                    )
+                    wanted = _Range(transfer.unit, offset, transfer.total_bytes)
+                    piece = await self._fetch_or_follow(transfer.peer, wanted, following)
                     while transfer.done_bytes < offset:
                         await stored.park()
                     await trio.to_thread.run_sync(append, offset, piece)
                     transfer.done_bytes += len(piece)
                     stored.unpark_all()
+                    self._arriving.tell()
             except (MeshmoeError, OSError) as error:
                 problems.append(error)
                 nursery.cancel_scope.cancel()
@@ -295,6 +320,23 @@ class UnitClient:
                 nursery.start_soon(fetch_pieces)
         if problems:
             raise problems[0]
+
+    async def _fetch_or_follow(self, source: NodeId, wanted: _Range, following: Following) -> Frame:
+        """Fetch a piece from its source, or from the reader that the source names. Raises as `fetch_experts`."""
+        began_s = trio.current_time()
+        try:
+            piece, _ = await self._fetch_piece(source, wanted._replace(may_refer=following.may_follow()))
+        except _ReferredError as referred:
+            # The reader may have to wait for the piece itself, so its time says nothing about the link.
+            with trio.move_on_after(WAIT_S), suppress(PeerError):
+                piece, _ = await self._fetch_piece(referred.reader, wanted, measures_link=False)
+                following.was_forwarded(trio.current_time() - began_s)
+                return piece
+            following.was_forwarded(math.inf)
+            began_s = trio.current_time()
+            piece, _ = await self._fetch_piece(source, wanted)
+        following.came_directly(trio.current_time() - began_s)
+        return piece
 
 
 async def from_any_peer[T](
@@ -345,8 +387,10 @@ def _ranges_of(experts: ExpertSet, size_bytes: int) -> list[_Range]:
 
 def _check(answer: Decoded[Message], peer: NodeId, wanted: _Range) -> _Piece:
     """Return the piece in a reply, after checking that it is the requested one."""
-    unit, at, total_bytes, _ = wanted
+    unit, at, total_bytes, *_ = wanted
     message = answer.message
+    if isinstance(message, UnitLacking) and message.reader is not None:
+        raise _ReferredError(peer, NodeId(message.reader))
     if isinstance(message, UnitLacking):
         raise PeerError(f"{peer} does not have {unit}")
     assert isinstance(message, UnitChunk)

@@ -20,7 +20,6 @@ from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.network import Network
-from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.waiting import WaitingModels, preparations_for
 from meshmoe.sharing.weights.closing import close_weights
@@ -143,9 +142,7 @@ class HandOver:
 
     async def _fetch(self, peer: NodeId, model: ModelRef, numbers: Sequence[int]) -> None:
         network = self._network
-        client = UnitClient(
-            network.messenger, network.calls, network.peers.observe_transfer, model.digest, network.pacer
-        )
+        client = network.client_for(model.digest)
         async with self._switcher.open_shared(model.digest) as opened:
             with ExitStack() as stack:
                 source = opened

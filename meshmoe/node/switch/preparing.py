@@ -49,7 +49,7 @@ from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
-from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
+from meshmoe.network.transfers.transfer import from_any_peer
 from meshmoe.node.switch.downloading import Downloader, disk_space_for
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
@@ -228,9 +228,7 @@ class Preparer:
         self._switch = switch
         self._machine = machine
         self._feed = feed
-        self._client = UnitClient(
-            network.messenger, network.calls, network.peers.observe_transfer, switch.model.digest, network.pacer
-        )
+        self._client = network.client_for(switch.model.digest)
         self._state = Preparation(switch.id, 0)
         self._share: Sequence[int] = ()
         self._may_fetch = trio.Event()

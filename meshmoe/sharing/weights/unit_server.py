@@ -1,6 +1,7 @@
 """Serves pieces of weights and files from this node's disk to the peers that ask for them.
 
 Each piece is checked against the manifest first. A damaged one is reported as lacking, so the peer asks another node.
+Only a trunk that is still arriving is passed on unchecked (`meshmoe.network.transfers.forwarding`).
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.model.formats.tensors import aligned_buffer
+from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.side_unit import SideUnit
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.network.transfers.forwarding import TRUNK, ArrivingTrunks, NotArrivedError, Referrals
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import unit_name
 from meshmoe.tasks import start_unless_closed
@@ -78,8 +81,16 @@ class UnitServer:
         pacer: The node's pacer, which tells whether receivers should yield to this node's decode steps.
     """
 
-    def __init__(self, messenger: Messenger, source: UnitSource | None, pacer: WeightPacer | None = None) -> None:
-        """Serve the weights of the shared model in ``source``, if there is one."""
+    def __init__(
+        self,
+        messenger: Messenger,
+        source: UnitSource | None,
+        pacer: WeightPacer | None = None,
+        arriving: ArrivingTrunks | None = None,
+    ) -> None:
+        """Serve the weights of the shared model in ``source``, if there is one, and the ``arriving`` trunks."""
+        self._arriving = arriving or ArrivingTrunks()
+        self._referrals = Referrals()
         self._messenger = messenger
         self._shared = source
         self._shared_digest: str | None = None
@@ -127,8 +138,14 @@ class UnitServer:
         has_all = source is not None and (
             has_mtp if request.unit.kind == "mtp" else _can_supply(source, units, request)
         )
-        if self._nursery is None or source is None or not has_all:
-            self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
+        reader = None
+        if units == [TRUNK] and has_all and request.may_refer:
+            reader = self._referrals.reader_ahead(parcel.sender, request.model, request.offset, trio.current_time())
+        elif units == [TRUNK] and not has_all:
+            source = self._arriving.store_of(request.model)
+            has_all = source is not None
+        if self._nursery is None or source is None or not has_all or reader is not None:
+            self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(request.id, request.unit, reader))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
             self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
         else:
@@ -142,15 +159,14 @@ class UnitServer:
             mtp = self.mtp if unit.kind == "mtp" else None
             total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
             async with self._turns:
-                read = partial(_read, source, units) if mtp is None else mtp.read
-                limiter = self._small_reads if len(units) > 1 else None
-                piece = await trio.to_thread.run_sync(read, request.offset, request.length, limiter=limiter)
+                piece = await self._piece(request, source, units, mtp)
                 readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(experts))
                 chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, readers)
                 with trio.fail_after(_SEND_TIMEOUT_S):
                     self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)
         except CheckpointError as error:  # deleted or damaged since it was looked up
-            logger.warning("cannot serve %s to %s: %s", unit, peer, error)
+            level = logging.DEBUG if isinstance(error, NotArrivedError) else logging.WARNING
+            logger.log(level, "cannot serve %s to %s: %s", unit, peer, error)
             self._messenger.try_post(peer, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         except (PeerError, trio.TooSlowError):
             self._messenger.faults["bulk_unsent"] += 1
@@ -158,6 +174,16 @@ class UnitServer:
             self._serving[peer] -= 1
             if not self._serving[peer]:
                 del self._serving[peer]
+
+    async def _piece(
+        self, request: UnitRequest, source: UnitSource, units: Sequence[UnitName], mtp: SideUnit | None
+    ) -> Frame:
+        """Read what a request asks for. Raises `CheckpointError`."""
+        if units == [TRUNK] and isinstance(source, PartialStore) and not source.has_unit(TRUNK):
+            return await self._arriving.read(source, request.offset, request.length)
+        read = partial(_read, source, units) if mtp is None else mtp.read
+        limiter = self._small_reads if len(units) > 1 else None
+        return await trio.to_thread.run_sync(read, request.offset, request.length, limiter=limiter)
 
 
 def _units_of(request: UnitRequest) -> list[UnitName]:

@@ -144,7 +144,7 @@ async def test_a_batch_takes_as_many_requests_as_its_bytes_need(checkpoint, monk
     async with client_of(b=Disk(checkpoint)) as client:
         requests = []
         request = client._request
-        monkeypatch.setattr(client, "_request", lambda *asked: requests.append(asked) or request(*asked))
+        monkeypatch.setattr(client, "_request", lambda *asked, **how: requests.append(asked) or request(*asked, **how))
         await fetch_layer(client, checkpoint, B)
         assert not client.transfers
     assert len(experts) / experts_per_piece <= len(requests) <= 1.5 * len(experts) / experts_per_piece + 1
