@@ -10,8 +10,8 @@ cost follows the number of nodes, and not that of experts. The runtime does this
     run(custody.handle([Tick()], now))                                  # at custody.next_deadline()
 
 Here `run` executes the effects of `meshmoe.mesh.custody.events` in order, and completes `Persist` before what follows
-it. ``now`` must be a monotonic clock that keeps running while the machine sleeps (CLOCK_BOOTTIME on Linux), or answers
-could look more recent than they are.
+it. Only `Intake` and `Drop` need not wait for that. ``now`` must be a monotonic clock that keeps running while the
+machine sleeps (CLOCK_BOOTTIME on Linux), or answers could look more recent than they are.
 """
 
 from __future__ import annotations

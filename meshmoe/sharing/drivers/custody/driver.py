@@ -1,7 +1,7 @@
 """Drives the custody state machine: feeds it gossip, messages and results, and carries out its effects in order.
 
-One task handles events in batches. It gives all queued events to the machine, and writes the state to disk
-(`CustodyFile`) on a thread, so that a slow disk delays custody and nothing else on the node.
+One task gives all queued events to the machine, and starts moving weights at once. Another writes the state to disk
+(`CustodyFile`), and then tells the peers. A slow disk thus looks like a slow network, and delays no request's experts.
 """
 
 from __future__ import annotations
@@ -119,6 +119,9 @@ class CustodyDriver(CustodyInputs):
         self.held_before = NO_EXPERTS
         self._inbox: list[CustodyEvent] = []
         self._woken = trio.Event()
+        self._outbox: list[CustodyEffect] = []
+        """The effects that must wait until the state before them is on disk."""
+        self._has_output = trio.Event()
         self._follows = trio.Event()
         self._planned: Follow | None = None
         self.files = open_expert_store(source.source, model.files)
@@ -185,6 +188,7 @@ class CustodyDriver(CustodyInputs):
             await nursery.start(self.intake.run)
             nursery.start_soon(self._follow_view)
             nursery.start_soon(self._each_second)
+            nursery.start_soon(self._persist_and_tell)
             nursery.start_soon(self.reloader.run, self.intake)
             await self._work()
 
@@ -202,8 +206,24 @@ class CustodyDriver(CustodyInputs):
             self.budget.admit(self.machine.context.memory)
             self._pool.capacity_bytes = self.budget.pool_bytes
             for effect in effects:
-                await self._carry_out(effect)
+                if isinstance(effect, Intake | Drop):
+                    self._carry_out(effect)
+                else:
+                    self._outbox.append(effect)
+                    self._has_output.set()
             await trio.lowlevel.checkpoint()
+
+    async def _persist_and_tell(self) -> None:
+        """Carry out the waiting effects. Only the latest of their states is written, since it replaces the others."""
+        while True:
+            await self._has_output.wait()
+            self._has_output = trio.Event()
+            effects = self._outbox
+            self._outbox = []
+            if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
+                await trio.to_thread.run_sync(self._file.write, states[-1])
+            for effect in effects:
+                self._carry_out(effect)
 
     async def _follow_view(self) -> None:
         """Pass every change in the other nodes' gossip state to the machine. Only the latest view is of use."""
@@ -218,10 +238,8 @@ class CustodyDriver(CustodyInputs):
             self.keep_current(trio.current_time())
             self._inventory.update(self.on_disk)
 
-    async def _carry_out(self, effect: CustodyEffect) -> None:
+    def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:
-            case Persist(state=state):
-                await trio.to_thread.run_sync(self._file.write, state)
             case PublishClaims(claims=claims):
                 self._network.gossip.publish(*claims)
             case Send(peer=peer, message=message):
