@@ -540,6 +540,8 @@ class View:
         """How many of those changes were only new measurements, which arrive even in an idle mesh."""
         self.holders_version = 0
         """Grows with every change of who holds what, or of who is present."""
+        self.arrivals_version = 0
+        """Grows whenever a node holds an expert that it did not hold before."""
 
     @property
     def nodes(self) -> Mapping[NodeId, NodeView]:
@@ -666,6 +668,8 @@ class View:
         begin = bisect_right(holders, (node, -1))
         end = begin + (begin < len(holders) and holders[begin][0] == node)
         bits = int.from_bytes(resident, "little")
+        if bits & ~(holders[begin][1] if begin < end else 0):
+            self.arrivals_version += 1
         own = ((node, bits),) if bits else ()
         self._holders[layer] = holders[:begin] + own + holders[end:]
 

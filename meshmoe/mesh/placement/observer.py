@@ -84,7 +84,7 @@ class MeshObserver:
     def is_moving(self) -> bool:
         """Whether weights are moving, so that estimates must hold still; see `MovingSignal`."""
         now_s = self._clock()
-        self.moving.observe(self._view.nodes, self._view.holders_version, now_s)
+        self.moving.observe(self._view.nodes, self._view.arrivals_version, now_s)
         return self.moving.is_set(now_s)
 
     def holders_version(self) -> int:
@@ -174,17 +174,18 @@ class MeshObserver:
         inputs = seen, are_linked, demand_version, self.is_moving
         return self._plan.renew(inputs, self._clock(), _PLAN_REFRESH_S if is_active else math.inf)
 
-    def take_route_news(self, *, computes: bool, has_requests: bool) -> bool:
+    def take_route_news(self, *, computes: bool, has_requests: bool, is_resting: bool = False) -> bool:
         """Return whether routes are due. Gossip changes constantly, but rarely affects them.
 
         Demand and measured times change without a notification, but only while this node ``computes`` for any node.
-        While weights move or are missing, its routes follow them only if it ``has_requests`` of its own.
+        While weights move or are missing, and while it ``is_resting`` from the last pass, its routes follow news only
+        if it ``has_requests`` of its own, or if they have become unusable.
         """
         peers = self.trusted_peers()
         is_complete = self._experts <= self._view.held()
         are_usable = self._routed_links.keys() <= set(peers) and self._was_complete == is_complete
         # All nodes would route after every arrival: test_routes_follow_moving_weights_only_for_requests.
-        if (self.is_moving or not is_complete) and not has_requests and are_usable:
+        if (self.is_moving or not is_complete or is_resting) and not has_requests and are_usable:
             return False
         self._was_complete = is_complete
         links = {name: self._link(name) or UNKNOWN for name in peers}

@@ -309,7 +309,9 @@ class Planner:
         mesh, current = self._placement(view)
         # A drift of the predicted time shows that speeds or the workload have changed:
         # test_a_drift_away_from_the_plan_causes_a_planning_pass.
-        return SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s()]))
+        lower_s, higher_s = sorted([cost_s(mesh, current, current), self._planned_cost_s()])
+        # New nodes keep measuring, and no request gains yet: test_an_idle_mesh_does_not_search_for_each_measurement.
+        return SETTINGS.is_faster(lower_s * (1.0 if view.busy else 1 + SETTINGS.reshuffle_margin), higher_s)
 
     def _is_back(self, now: float) -> bool:
         """Return whether the nodes and plans are those from before a recent restart."""
@@ -353,8 +355,13 @@ class Planner:
                 wait_s, self._began_s + (SETTINGS.starting_s_max if view.starting else SETTINGS.return_s) - now
             )
         # Nodes with requests come first, because they know most about them.
-        busy = view.busy
-        names = sorted(view.graph, key=lambda name: (name not in busy, name))
+        last = set(view.graph) - set(view.busy)
+        # But a search would take the GIL from the nodes that load the lacking experts for them, or supply those:
+        # test_an_idle_node_plans_the_repair_after_a_crash.
+        if urgent:
+            machines = nx.get_node_attributes(view.graph, MACHINE_KEY)
+            last = {name for name, machine in machines.items() if machine.stores_model or name not in last}
+        names = sorted(view.graph, key=lambda name: (name in last, name))
         # Nodes that planned at the same time would each rely on the other's old plan:
         # test_nodes_that_both_page_everything_do_not_release_the_same_experts.
         return max(wait_s, self.searches.wait_s(now)) + SETTINGS.turn_s * names.index(self._node)
@@ -432,8 +439,11 @@ class Planner:
         elif is_over and not (is_unsure and works(mesh, current)):
             own = shrunk(mesh, current, me)
         if own is not None:
+            had_plan = self.version > 0
             self._adopt(own, None, None, now, out)
             self._see(view, now)
+            if had_plan:  # The mesh was calm, and this node knows all of the change.
+                self._replan_s = now + self._wait_s(view, now, is_calm=True)
             return
         # Disturbed or missing speeds would move weights for a gain that is not there:
         # test_a_plan_that_works_is_left_alone_while_weights_move_or_a_speed_is_unknown.

@@ -62,14 +62,14 @@ class MovingSignal:
     """
 
     def __init__(self) -> None:
-        self._holders_version: int | None = None
+        self._arrivals_version: int | None = None
         self._began_s = -math.inf
         self._until_s = -math.inf
 
-    def observe(self, views: Mapping[NodeId, NodeView], holders_version: int, now: float) -> None:
-        """Look at the gossip state, in which ``holders_version`` changes with any node's experts."""
-        has_moved = self._holders_version not in (None, holders_version)
-        self._holders_version = holders_version
+    def observe(self, views: Mapping[NodeId, NodeView], arrivals_version: int, now: float) -> None:
+        """Look at the gossip state, with its `View.arrivals_version`. Dropping experts disturbs nothing."""
+        has_moved = self._arrivals_version not in (None, arrivals_version)
+        self._arrivals_version = arrivals_version
         if has_moved or _are_weights_moving(views):
             if now >= self._until_s:
                 self._began_s = now

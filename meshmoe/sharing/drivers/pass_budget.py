@@ -18,8 +18,11 @@ import trio
 _CPU_SHARE = 0.005
 """The share of one core that a kind of routine pass may take while the node computes."""
 
+_IDLE_CPU_SHARE = 0.02
+"""The same for passes that no request needs yet, while it does not compute."""
+
 _POSTPONED_S_MAX = 60.0
-"""The longest pause between two of them, so that a node that is always busy still follows a drift."""
+"""The longest pause between two routine passes, so that a node that is always busy still follows a drift."""
 
 
 class PassBudget:
@@ -29,7 +32,13 @@ class PassBudget:
         self._is_computing = is_computing
         self._repaid_s = -math.inf
         """When the CPU time of the passes so far has been made up for, on trio's clock."""
+        self._rested_s = -math.inf
         self._state: object = None
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the node is idle, and its last pass so recent that one which no request needs should wait."""
+        return trio.current_time() < self._rested_s and not self._is_computing()
 
     def allows_routine(self) -> bool:
         """Return whether a pass that could wait may run now."""
@@ -50,7 +59,8 @@ class PassBudget:
             return result, time.thread_time() - began_s
 
         result, cpu_s = await trio.to_thread.run_sync(timed)
+        now_s = trio.current_time()
+        self._rested_s = max(self._rested_s, now_s + cpu_s / _IDLE_CPU_SHARE)
         if self._is_computing():
-            now_s = trio.current_time()
             self._repaid_s = min(max(self._repaid_s, now_s) + cpu_s / _CPU_SHARE, now_s + _POSTPONED_S_MAX)
         return result

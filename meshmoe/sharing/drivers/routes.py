@@ -88,7 +88,11 @@ class PipelineRoutes:
         observer = self._placement.observer
         if not self._placement.serves:
             return
-        if not observer.take_route_news(computes=self._placement.computes, has_requests=self._placement.has_requests):
+        if not observer.take_route_news(
+            computes=self._placement.computes,
+            has_requests=self._placement.has_requests,
+            is_resting=self.budget.is_resting,
+        ):
             return
         peers = observer.trusted_peers()
         groups = observer.groups()

@@ -170,3 +170,13 @@ def test_different_holdings_have_different_digests():
                 put(view, node, Holdings.of(layer, held))
                 digests.add(view.holder_digest())
     assert len(digests) == 1 + 4 * 4
+
+
+def test_only_an_expert_that_a_node_did_not_hold_is_an_arrival():
+    view = shown(A, B)
+    arrivals = []
+    for node, indices in ((A, [1, 2]), (A, [1]), (B, [1]), (A, []), (A, [2])):
+        before = view.arrivals_version
+        put(view, node, Holdings.of(0, indices))
+        arrivals.append(view.arrivals_version > before)
+    assert arrivals == [True, False, True, False, True]

@@ -15,13 +15,16 @@ class Node:
     def __init__(self):
         self.now_s = 0.0
         self.rtt_s = 1e-3
-        self.gossip = SimpleNamespace(nodes={A: view(A), B: view(B)}, holders_version=0, held=ExpertSet)
+        self.gossip = SimpleNamespace(
+            nodes={A: view(A), B: view(B)}, holders_version=0, arrivals_version=0, held=ExpertSet
+        )
         self.observer = MeshObserver(A, MODEL, self.gossip, lambda _: (self.rtt_s, 1e8), lambda: self.now_s)
 
     def receive(self, experts):
         """Let the peer hold so many experts of each layer."""
         self.gossip.held = lambda: ExpertSet.of_layers(dict.fromkeys(range(3), (1 << experts) - 1))
         self.gossip.holders_version += 1
+        self.gossip.arrivals_version += 1
 
     def passes(self, *, busy=False, after_s=1.0):
         """Return whether a view and whether routes are due."""
@@ -60,3 +63,14 @@ def test_routes_leave_a_suspected_peer_while_weights_move():
     node.receive(1)
     node.gossip.nodes[B] = replace(node.gossip.nodes[B], suspect=True)
     assert node.passes()[1]
+
+
+def test_a_resting_node_routes_only_for_requests_or_a_lost_peer():
+    node = Node()
+    node.receive(8)
+    node.passes()
+    node.rtt_s = 5e-3
+    assert not node.observer.take_route_news(computes=False, has_requests=False, is_resting=True)
+    assert node.observer.take_route_news(computes=True, has_requests=True, is_resting=True)
+    del node.gossip.nodes[B]
+    assert node.observer.take_route_news(computes=False, has_requests=False, is_resting=True)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import networkx as nx
 import numpy as np
 import pytest
 
@@ -172,3 +173,48 @@ def test_of_two_proposals_at_once_the_first_by_name_succeeds():
     consent = handled(second, MessageReceived("n00", proposal), 1.0)
     assert refusal.message == PlanAnswer(rival.id, "busy")
     assert Send("n00", PlanAnswer(proposal.id, "yes")) in consent
+
+
+def with_first_storing(graph):
+    storing = replace(graph.nodes["n00"][MACHINE_KEY], stores_model=True, disk_s=1e-9)
+    nx.set_node_attributes(graph, {"n00": storing}, MACHINE_KEY)
+    return graph
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nodes_that_join_together_hold_the_model_without_the_node_that_stores_it(seed):
+    graph = with_first_storing(minis(6, 0.23))
+    mesh = PlannedMesh(MODEL, graph, seed=seed)
+    mesh.join("n00")
+    mesh.rest()
+    for name in sorted(graph)[1:]:
+        mesh.join(name)
+    mesh.wait(0.5)
+    assert mesh.held()[1:].any(axis=0).all()
+
+
+def test_an_idle_node_plans_the_repair_after_a_crash():
+    graph = with_first_storing(minis(5, 0.27))
+    held = [np.indices(FRONT.shape)[0] % 5 == at for at in range(5)]
+    plans = {name: Plan(1, pack_held(own)) for name, own in zip(graph, held, strict=True) if name != "n04"}
+    view = PlannerView(graph.subgraph(plans).copy(), plans, {"n01": np.ones(FRONT.shape)}, OwnUse(), whole=True)
+    due_s = {}
+    for name, own in zip(plans, held, strict=False):
+        planner = Planner(name, MODEL, np.random.default_rng(0), -100.0, own)
+        planner.handle(view, 0.0)
+        due_s[name] = planner.next_deadline()
+    assert sorted(due_s, key=due_s.get) == ["n02", "n03", "n00", "n01"]
+
+
+@pytest.mark.parametrize(("factor", "is_quiet"), [(0.85, True), (1.15, True), (0.3, False), (3.0, False)])
+def test_an_idle_mesh_does_not_search_for_each_measurement(factor, is_quiet):
+    graph = minis(2, 0.55)
+    mesh = PlannedMesh(MODEL, graph)
+    for name in graph:
+        mesh.join(name)
+    mesh.rest()
+    for name, machine in nx.get_node_attributes(graph, MACHINE_KEY).items():
+        graph.nodes[name][MACHINE_KEY] = replace(machine, read_s=factor * machine.read_s)
+    mesh.used({})
+    mesh.wait(0.1)
+    assert mesh.planners["n00"].quiet == is_quiet

@@ -53,7 +53,7 @@ def test_a_change_of_experts_neither_causes_nor_hides_a_slowdown(monkeypatch, co
 
 @pytest.mark.parametrize("factor", [1.0, 5.0])
 def test_a_node_without_peers_probes_only_until_it_has_recovered(factor):
-    view = SimpleNamespace(nodes={}, holders_version=0)
+    view = SimpleNamespace(nodes={}, holders_version=0, arrivals_version=0)
     placement = SimpleNamespace(observer=MeshObserver("a", None, view, None, lambda: 0.0))
     rates = MeasuredRates(None, None, placement, None)
     rates.times = object()
@@ -64,7 +64,7 @@ def test_a_node_without_peers_probes_only_until_it_has_recovered(factor):
 @pytest.mark.parametrize("state", ["serving", "leaving"])
 def test_a_node_keeps_probing_while_it_suspects_its_only_peer(state):
     peer = SimpleNamespace(info=SimpleNamespace(state=state), load=None, suspect=True)
-    view = SimpleNamespace(nodes={"b": peer}, holders_version=0)
+    view = SimpleNamespace(nodes={"b": peer}, holders_version=0, arrivals_version=0)
     assert MeshObserver("a", None, view, None, lambda: 0.0).may_probe(1.0) == (state == "serving")
 
 

@@ -19,6 +19,7 @@ peers must also save the margin over the best one in which they do not.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -135,7 +136,10 @@ def best_plan(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> tuple
     if works(mesh, current):
         # Second copies must not slow down a mesh that works: test_second_copies_make_no_node_slower.
         plans = [plan for plan in plans if _does_no_harm(mesh, plan, unchanged) and _lasts(mesh, plan.held, current)]
-    repairs = [_priced(mesh, held, current) for held in _repaired_plans(mesh, current)]
+    repairs = []
+    # Other plans give most nodes another range: test_a_crash_moves_only_the_layers_that_were_lost.
+    if current.any() and not mesh.is_complete(current):
+        repairs = [_priced(mesh, held, current) for held in _repaired(mesh, current)]
     best = _cheapest([unchanged, *plans])
     if repairs and not SETTINGS.is_faster(best.cost_s, _cheapest(repairs).cost_s):
         best = _cheapest([unchanged, *repairs])
@@ -256,14 +260,12 @@ def _paging_plans(mesh: MeshCosts, others: Sequence[Mask]) -> Iterator[Mask]:
             yield held
 
 
-def _repaired_plans(mesh: MeshCosts, current: Mask) -> Iterator[Mask]:
-    """Yield plans that move only the layers which lack experts, or only those experts."""
-    # Other plans give most nodes another range: test_a_crash_moves_only_the_layers_that_were_lost
-    if mesh.is_complete(current) or not current.any():
-        return
-    for held in (with_lost_layers(mesh, current), current.copy()):
+def _repaired(mesh: MeshCosts, current: Mask) -> list[Mask]:
+    """Return a placement that moves only the layers which lack experts, and one that moves only those experts."""
+    placements = [with_lost_layers(mesh, current), current.copy()]
+    for held in placements:
         _cover(mesh, held, np.maximum(0, mesh.capacity_bytes - mesh.held_bytes(held)))
-        yield held
+    return placements
 
 
 def _refilled_plans(mesh: MeshCosts, current: Mask) -> Iterator[Mask]:
@@ -316,7 +318,22 @@ def first_plan(mesh: MeshCosts, current: Mask, newcomers: Sequence[int], rng: np
     for node in newcomers:
         if node not in placed:
             held = own_choice(mesh, held, node)
-    return proposed if is_joint and mesh.is_complete(proposed) and not mesh.is_complete(held) else held
+    if is_joint and mesh.is_complete(proposed) and not mesh.is_complete(held):
+        return proposed
+    return _backed_up(mesh, held) if set(np.flatnonzero(mesh.backups)) <= set(newcomers) else held
+
+
+def _backed_up(mesh: MeshCosts, held: Mask) -> Mask:
+    """Return the placement in which `MeshCosts.backups` hold what they lack together, in place of second copies.
+
+    Custody would otherwise make them fetch that too, only to drop it again:
+    test_nodes_that_join_together_hold_the_model_without_the_node_that_stores_it.
+    """
+    if not mesh.backups.any():
+        return held
+    is_backup = mesh.backups[:, None, None]
+    repaired, _ = _repaired(replace(mesh, capacity_bytes=mesh.capacity_bytes * mesh.backups), held & is_backup)
+    return np.where(is_backup, repaired, held)
 
 
 def shrunk(mesh: MeshCosts, current: Mask, node: int) -> Mask | None:

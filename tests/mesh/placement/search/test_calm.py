@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
-from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.planning.agreed import PlannedMesh
@@ -49,7 +49,7 @@ def test_noise_moves_no_weights_in_an_idle_mesh(seed):
     graph, mesh = started()
     searches = sum(planner.searches.count for planner in mesh.planners.values())
     measure(graph, seed)
-    mesh.used({})
+    mesh.used({"n1": OwnUse(version=1)})  # The noise alone would not even cause a search.
     mesh.rest()
     assert sum(planner.searches.count for planner in mesh.planners.values()) > searches
     assert [planner.version for planner in mesh.planners.values()] == [1] * 8
