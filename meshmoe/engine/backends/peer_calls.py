@@ -59,7 +59,6 @@ class PeerCalls:
         awaited: The call that the batch is waiting for, if any.
         abandoned: Whether the batch should give up. The caller resets this before each forward pass.
         waited_s: Seconds that the batch spent waiting for peers.
-        served_s: Seconds that a peer spent computing the last expert call made through `DirectCaller`.
     """
 
     def __init__(self, backend: CallingBackend, job: Job) -> None:
@@ -69,7 +68,7 @@ class PeerCalls:
         self.rows: Sequence[Row] = ()
         self.awaited: Call[Any] | None = None
         self.abandoned = False
-        self.waited_s = self.served_s = 0.0
+        self.waited_s = 0.0
 
     def abandon(self) -> None:
         """Abandon the awaited call and all later ones."""

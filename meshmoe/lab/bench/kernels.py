@@ -41,7 +41,7 @@ from meshmoe.lab.bench.gpu.measure import differences, kv_cache_bytes, model_dif
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu, replayed_drafts
 from meshmoe.lab.bench.llama_bench import BestSpeed, LlamaRunner, RowName
 from meshmoe.lab.bench.llama_builds import LlamaBuild
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 from meshmoe.lab.emulation.replay_drafter import HITS
 from meshmoe.lab.models.random_gguf import GgufShape, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint

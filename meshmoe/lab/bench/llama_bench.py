@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA, LlamaBuild
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 
 type RowName = tuple[str, int, int]
 """A case's kind, such as ``read`` (prefill) or ``write`` (decode), its concurrent requests, and their length."""

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import click
 import msgspec
 import psutil
+
+type Progress = Callable[[str], None]
+"""A callback that receives progress messages."""
 
 
 def show_progress(words: str) -> None:

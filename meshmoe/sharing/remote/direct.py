@@ -228,7 +228,6 @@ class DirectCalls:
             self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "invalid expert outputs")
             return False
         took_s = answer.arrived_s - sent_s
-        batch.served_s = computed_s
         client.times.answered(peer, took_s)
         client.latency.note(took_s, now_s)
         self._mesh.observe_call(peer, took_s - computed_s)

@@ -11,30 +11,12 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, call_table, measure_calls
+from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, measure_calls
 from meshmoe.lab.bench.cpu.decode import token_bytes
 from meshmoe.lab.bench.kernels import KernelTrial, _parts, decode_rate, parse_row
-from meshmoe.lab.bench.turns import in_turns
 from meshmoe.lab.models.random_checkpoint import make_bench_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-
-
-def test_candidates_are_measured_in_turns_and_the_first_turn_does_not_count():
-    log = []
-
-    def candidate(name, figures):
-        left = iter(figures)
-
-        def measure():
-            log.append(name)
-            return next(left)
-
-        return measure
-
-    found = in_turns({"a": candidate("a", [99, 1, 5, 3]), "b": candidate("b", [99, 2, 2, 8])}, 3)
-    assert found == {"a": 3, "b": 2}
-    assert log == ["a", "b"] * 4
 
 
 @pytest.mark.slow
@@ -93,11 +75,10 @@ def test_the_caller_goes_on_lacking_experts_where_it_would_rather_page_them(tmp_
 
 
 @pytest.mark.soak
-def test_an_expert_call_from_node_to_node_costs_more_than_its_parts():
+def test_an_expert_call_from_node_to_node_costs_more_than_a_bare_round_trip():
     figure = measure_calls(100, 1, lambda _: None)
     assert figure.node > figure.raw > 0
-    assert all(took_us > 0 for took_us in figure.steps.values())
-    assert "| two blocking DEALER sockets (raw ZeroMQ) |" in call_table(figure)
+    assert f"takes {figure.node:.0f} us" in str(figure)
 
 
 def test_the_cpu_is_compared_with_llama_cpp_at_each_number_of_threads(tmp_path, monkeypatch):

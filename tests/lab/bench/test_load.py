@@ -24,7 +24,7 @@ from meshmoe.lab.bench.load import (
 )
 from meshmoe.lab.bench.meshes.contest import Contestant, drafting_ways
 from meshmoe.lab.bench.openai_stream import ServerAddress, StreamedAnswer, parse_server
-from meshmoe.lab.bench.turns import OPENINGS, characters_for, long_text, short_prompt
+from meshmoe.lab.bench.prompts import OPENINGS, characters_for, long_text, short_prompt
 from meshmoe.lab.local_mesh import LocalNode
 from tests.steady_clock import SteadyClock
 

@@ -17,8 +17,7 @@ from meshmoe.cli.lab.bench.console import EXISTING, builds_of, json_option, turn
 from meshmoe.cli.options import MODEL, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.units import parse_memory_size
-from meshmoe.lab.bench.output import show_figures, show_progress
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress, show_figures, show_progress
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.native import cuda
 from meshmoe.native.gpu import Device, GpuError
@@ -91,7 +90,7 @@ def kernels(models: tuple[Path, ...], rows: tuple[str, ...], device: str, as_jso
       whole, long, half        a GPU's usual cases, those from 16,000 tokens, and those with half of the experts
       offload[:N]              a GPU that holds some experts, against swapping them every two seconds
       backends[:TOKENS]        decode on one thread, against transformers and the memory's bandwidth
-      calls[:ROUNDS]           an 8 KiB expert call on loopback, from raw ZeroMQ up to two nodes
+      calls[:ROUNDS]           an 8 KiB expert call on loopback, against a bare round trip over ZeroMQ
     """
     own = _own_rows(rows)
     trial = _trial(models, [row for row in rows if row.partition(":")[0] not in _OWN_ROWS], options)
@@ -204,8 +203,8 @@ def _backends(model: Path, tokens: int, device: str, turns: int, tell: Progress)
 
 
 def _calls(rounds: int, turns: int, tell: Progress) -> object:
-    from meshmoe.lab.bench.cpu.calls import call_table, measure_calls
+    from meshmoe.lab.bench.cpu.calls import measure_calls
 
     figure = measure_calls(rounds, turns, show_progress)
-    tell(call_table(figure))
+    tell(str(figure))
     return figure

@@ -18,7 +18,7 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, Generation
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.bandwidth import readers
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 from meshmoe.model.checkpoint import Checkpoint
 
 

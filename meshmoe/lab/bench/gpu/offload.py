@@ -36,7 +36,7 @@ from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.kernels import as_in_a_node, decode_rate, timed_tokens
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 from meshmoe.memory.division import MEMORY_SHARE
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device, GpuMemory

@@ -21,7 +21,7 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.native import cuda
 from meshmoe.native.gpu import GpuError

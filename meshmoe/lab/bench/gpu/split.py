@@ -20,7 +20,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.resources import cores
 from meshmoe.core.units import format_size
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, StreamedAnswer, ask
-from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.bench.output import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, is_calm, open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.library.needs import needs_of

@@ -18,9 +18,9 @@ import psutil
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.bench.load import LoadFigure, LoadResult, medians, summarise
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, ask, node_server, parse_server
+from meshmoe.lab.bench.output import Progress
 from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
 from meshmoe.lab.bench.servers.mesh_server import MeshOptions, MeshServer
-from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation.wires.wires import Wires
 from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalNode, NodeFailedError, flags_in, wait_serving, wait_settled
 from meshmoe.model.bundled import bundled_model_dir

@@ -31,7 +31,7 @@ from meshmoe.lab.bench.meshes.contest import (
     open_contestants,
 )
 from meshmoe.lab.bench.output import show_figures, show_progress
-from meshmoe.lab.bench.turns import characters_for, long_text, short_prompt
+from meshmoe.lab.bench.prompts import characters_for, long_text, short_prompt
 from meshmoe.lab.emulation.wires.wires import Wires, open_wires, round_trips
 from meshmoe.lab.local_mesh import Use, adapt
 from meshmoe.library.needs import placement_sizes

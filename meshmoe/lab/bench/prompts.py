@@ -1,37 +1,9 @@
-"""Interleaved measurements, and the prompts that benchmarks use.
-
-A turn measures every candidate once. Turns are repeated and the medians are taken, so that a busy machine slows all
-candidates equally. The prompts are distinct, cover several kinds of text, and can be made to a given length.
-"""
+"""The prompts that benchmarks use. They are distinct, cover several kinds of text, and can have a given length."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from itertools import count
-from statistics import median
-
-type Progress = Callable[[str], None]
-"""A callback that receives progress messages."""
-
-
-def in_turns[Key](candidates: Mapping[Key, Callable[[], float]], turns: int) -> dict[Key, float]:
-    """Measure every candidate ``turns`` times, one after the other.
-
-    Args:
-        candidates: Functions that each take one measurement and return it.
-        turns: The number of turns, after one warm-up turn that is not counted.
-
-    Returns:
-        Each candidate's median.
-    """
-    found: dict[Key, list[float]] = {key: [] for key in candidates}
-    for turn in range(turns + 1):
-        for key, measure in candidates.items():
-            figure = measure()
-            if turn:
-                found[key].append(figure)
-    return {key: median(figures) for key, figures in found.items()}
-
 
 OPENINGS = {
     "prose": (
