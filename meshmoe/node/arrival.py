@@ -215,7 +215,7 @@ class Arrival:
         assert settings.model is not None
         known = [one for one in history.models if one.path == str(model_path(settings.model))]
         if not (self._has_company and self.is_member and known) or any(one.ollama_name for one in known):
-            return settings.model_asked
+            return settings.model_asked or str(settings.model)
         modelfile = modelfile_named(settings.model_asked, settings.model)
         if modelfile is not None and history.is_current(settings.model):
             raise JoinError(

@@ -225,7 +225,7 @@ class Roster:
         free_bytes = VALUE_BYTES_MAX - 4
         kept: dict[str, MemberRecord] = {}
         sizes: dict[str, int] = {}
-        for record in [*(replace(record, models=None) for record in records), *records]:
+        for record in [*(replace(record, models=None, preceding=()) for record in records), *records]:
             size_bytes = len(msgspec.msgpack.encode(record))
             more_bytes = size_bytes - sizes.get(record.node, 0)
             if more_bytes <= free_bytes:
@@ -253,7 +253,9 @@ class Roster:
             experts = () if info.stores_model else stored_bitmaps(view)
             capacity_bytes = capacity_of(view) if is_dormant(view) else info.capacity_bytes
             record = replace(record, capacity_bytes=capacity_bytes, stores_model=info.stores_model)
-            self._put(replace(record, experts=experts, models={model.name: model.kind for model in view.models}))
+            models = {model.name: model.kind for model in view.models}
+            preceding = tuple(model.name for model in view.models if model.precedes_shared)
+            self._put(replace(record, experts=experts, models=models, preceding=preceding))
         elif known is not None and known.standing is not Standing.FORGOTTEN:  # It has not looked at its disk yet.
             self._put(replace(known, generation=view.generation, standing=Standing.MEMBER, seen_s=now_s))
 
@@ -267,7 +269,7 @@ class Roster:
             return
         earlier, later = sorted([record, known], key=_order)
         if later.models is None and later.standing is not Standing.FORGOTTEN:
-            later = replace(later, models=earlier.models)
+            later = replace(later, models=earlier.models, preceding=earlier.preceding)
         self._put(later)
 
     def _put(self, record: MemberRecord) -> None:

@@ -76,6 +76,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
         models: The kind of each of its local models, by name. None if they are unknown, as after a gossip entry without
             room for them.
         unlinked: The members that it could reach only through others.
+        preceding: Those of its ``models`` that keep their names before the shared model; see `LocalModelInfo`.
     """
 
     node: NodeName
@@ -89,6 +90,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
     experts: LayerBitmaps = ()
     models: dict[ShortText, Literal["generate", "embed", "rerank"]] | None = None
     unlinked: Annotated[tuple[NodeName, ...], Meta(max_length=UNLINKED_MAX)] = ()
+    preceding: tuple[ShortText, ...] = ()
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):

@@ -136,7 +136,7 @@ class _Index(NamedTuple):
         own: This node's local models, except those with a name of the shared model that it has open.
         theirs: The same for the other members.
         waiting: The shared models that this node has not opened, by digest.
-        shared_weights: The files on this node's disk that the open one has.
+        shared_weights: The files on this node's disk that a shared model has, each with its digest.
     """
 
     names: Names
@@ -145,7 +145,7 @@ class _Index(NamedTuple):
     own: dict[str, CatalogEntry]
     theirs: set[str]
     waiting: dict[str, ModelRef]
-    shared_weights: set[Weights]
+    shared_weights: dict[Weights, str]
 
 
 class ModelDirectory:
@@ -252,7 +252,7 @@ class ModelDirectory:
         network = self._node.network
         announced = [view.models for view in self._serving_peers().values()]
         absent = [] if network is None else network.peers.roster.unavailable(network.gossip.view.nodes)
-        remembered = [record.models or {} for record in absent]
+        remembered = [(record.models or {}, record.preceding) for record in absent]
         shared = self._node.model_source, self._shared_models(), self.mesh.model_name, self.mesh.model_aliases
         key = self._entries, announced, remembered, shared, self._history.models
         index = self._indexed[1] if self._indexed is not None and self._indexed[0] == key else None
@@ -262,18 +262,20 @@ class ModelDirectory:
                 for models in announced
                 for model in models
             ]
-            index = self._build_index([*members, *(Copy("member", name) for models in remembered for name in models)])
+            for names, preceding in remembered:
+                members += [Copy("member", name, precedes_shared=name in preceding) for name in names]
+            index = self._build_index(members)
         self._indexed = key, index  # the new key's parts are compared by identity next time
         return index
 
     def _build_index(self, members: Sequence[Copy]) -> _Index:
-        source = self._node.model_source
         digests = {model.digest for model in self._shared_models()}
         refs = [one.ref for one in self._history.ledger.shared_models if one.ref.digest in digests]
         waiting = {ref.digest: ref for ref in refs if ref.digest != self._open_digest}
         first = list(self._shared_copies(waiting))
         shared = Names(copy for copy in first if copy.place == "mesh")
-        same = set() if source is None else {entry.weights for entry in self._entries_at(source.places)}
+        places = {digest: self._places_of(digest) for digest in (*waiting, self._open_digest)}
+        same = {entry.weights: digest for digest, at in places.items() for entry in self._entries_at(at)}
         index = _Index(Names(), shared, Names(former_names(reversed(self._history.models))), {}, set(), waiting, same)
         for copy in sorted([*first, *self._entries.values(), *members], key=lambda one: not one.precedes_shared):
             # A peer's download of ``ollama.com/NAME`` does not answer for the ``NAME:latest`` that was created here.
@@ -296,18 +298,25 @@ class ModelDirectory:
             yield from (Copy("mesh", name) for name in names)
         elif names:
             names += [source.origin.partition("@")[0], source.origin, source.hub_name]
-            yield from self._copies_of(self._open_digest, names, source.places, source.ollama_name)
+            yield from self._copies_of(self._open_digest, names, source.ollama_name)
         for ref in waiting.values():
             known = self._history.of_digest(ref.digest) or KnownModel(ref)
-            path = Path(known.path)
-            yield from self._copies_of(ref.digest, [ref.name, ref.hub_name], (path, path), known.ollama_name)
+            yield from self._copies_of(ref.digest, [ref.name, ref.hub_name], known.ollama_name)
 
-    def _copies_of(self, digest: str, names: list[str], places: tuple[Path, Path], ollama_name: str) -> Iterator[Copy]:
+    def _places_of(self, digest: str) -> tuple[Path, Path]:
+        """Return where this node has a shared model's files, as `ModelSource.places` does."""
+        if (source := self._node.model_source) is not None and digest == self._open_digest:
+            return source.places
+        known = self._history.of_digest(digest)
+        path = Path("" if known is None else known.path)
+        return path, path
+
+    def _copies_of(self, digest: str, names: list[str], ollama_name: str) -> Iterator[Copy]:
         """Yield a shared model under some names, and under those that its files have here with the same Modelfile.
 
         If it has none, Ollama's names for its files keep their own Modelfiles, which only this node can apply.
         """
-        same = [entry for entry in self._entries_at(places) if not entry.created]
+        same = [entry for entry in self._entries_at(self._places_of(digest)) if not entry.created]
         plain = {one.name: one for one in same if one.name == ollama_name or not (ollama_name or one.is_exact)}
         for name in dict.fromkeys(filter(None, [*names, *plain])):
             copy = plain.get(name) or Copy("mesh", name, short_name=self._short_name([name]))
@@ -418,14 +427,6 @@ class ModelDirectory:
 
     def _shared_models(self) -> tuple[SharedModel, ...]:
         return () if self._shared is None else self._shared.models()
-
-    def _on_shared(self, entry: CatalogEntry) -> Selection | None:
-        """Select the shared model whose weights a name has, with the name's Modelfile. None if there is none."""
-        digest = "" if entry.created is None else entry.created.shared_digest
-        if entry.modelfile is not None and entry.weights in self._index().shared_weights:
-            digest = self._open_digest
-        shared = next((model for model in self._shared_models() if model.digest == digest), None)
-        return None if shared is None else Selection(shared.name, shared=shared, preset=entry)
 
     def shared_status(self) -> list[SharedModelStatus]:
         """List the models that the mesh shares, the default one first."""

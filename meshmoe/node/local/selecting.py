@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, Copy, Match, is_among, is_default, not_found, resolve
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
@@ -129,7 +130,7 @@ class ModelSelector(ModelDirectory):
         index = self._index()
         found = resolve(name, index.names, Match.FULL)
         if isinstance(found, CatalogEntry):
-            return found.weights in self.table.loaded or found.weights in index.shared_weights
+            return found.weights in self.table.loaded or index.shared_weights.get(found.weights) == self._open_digest
         return found is not None and found.place == "mesh" and found.digest not in index.waiting
 
     def _select_local(self, name: str) -> Selection:
@@ -145,6 +146,23 @@ class ModelSelector(ModelDirectory):
             return on_shared
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(name, kind, entry, [node for node, model in holders if model.kind == kind], preset=entry)
+
+    def _on_shared(self, entry: CatalogEntry) -> Selection | None:
+        """Select the shared model whose weights a name has, with the name's Modelfile. None if there is none."""
+        index = self._index()
+        digest = None if entry.modelfile is None else index.shared_weights.get(entry.weights)
+        if digest in index.waiting and self._shares_local_load(entry, index.waiting[digest]):
+            digest = None
+        if digest is None and entry.created is not None:
+            digest = entry.created.shared_digest
+        shared = next((model for model in self._shared_models() if model.digest == digest), None)
+        return None if shared is None else Selection(shared.name, shared=shared, preset=entry)
+
+    def _shares_local_load(self, entry: CatalogEntry, waiting: ModelRef) -> bool:
+        """Return whether a name for the weights of a waiting model goes without a turn, as that model's own do."""
+        names = self.mesh_names(waiting.digest)
+        is_local_too = any(name in self._own() for name in names)
+        return entry.name in names or (is_local_too and self.memory is not None and _fits(waiting, self.memory.offer()))
 
     def _select_open(self) -> Selection:
         """Select the shared model that this node has. Raises `NotReadyError` while the mesh is changing to another."""
@@ -173,8 +191,7 @@ class ModelSelector(ModelDirectory):
         offers = [view.load.offer for node, _ in self._of_peers(name).get(name, ()) if (view := views[node]).load]
         if name in self._own() and self.memory is not None:
             offers.append(self.memory.offer())
-        size_bytes = model.trunk_bytes + model.expert_bytes_total
-        return any(offer is None or size_bytes <= offer.free_bytes + (offer.gpu_bytes or 0) for offer in offers)
+        return any(_fits(model, offer) for offer in offers)
 
     def select_shared(self, name: str) -> SharedModel:
         """Find a name among the shared models alone. Raises `RequestError`."""
@@ -215,3 +232,8 @@ class ModelSelector(ModelDirectory):
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
         return self._on_shared(entry) or Selection(name, entry.kind, entry, preset=entry)
+
+
+def _fits(model: ModelRef, offer: MemoryOffer | None) -> bool:
+    """Return whether a node could run a model alone. One whose memory is not known gets the benefit of the doubt."""
+    return offer is None or model.trunk_bytes + model.expert_bytes_total <= offer.free_bytes + (offer.gpu_bytes or 0)

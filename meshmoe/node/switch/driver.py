@@ -633,7 +633,7 @@ class SwitchDriver:
             previous = self._require_model()
             if (source := self._host.source) and source.store is not None and source.path == path:
                 return previous  # this process has the store locked
-            source = await open_model(path, self._settings.cache_dir, progress, asked=asked)
+            source = await open_model(path, self._settings.cache_dir, progress, asked=asked or str(path))
             with closed_on_error(source.source):
                 if source.manifest.model_digest == previous.digest:
                     await self.remember(source)

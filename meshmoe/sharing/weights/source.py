@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.tokenizers import template_problem
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError, brief
 from meshmoe.core.files import PACKED, lock_directory, model_path, write_whole
@@ -204,8 +205,9 @@ async def open_model(
 ) -> ModelSource:
     """Open the model that the user named: a complete checkpoint, or a store with part of one.
 
-    ``asked`` is the user's name for it. In Ollama's store, several names share a file, each with its own Modelfile.
-    That becomes part of the model, so that peers receive it.
+    ``asked`` is the user's name or path for it. In Ollama's store, several names share a file, each with its own
+    Modelfile. That becomes part of the model, so that peers receive it. So does the Modelfile of the name that the file
+    would be listed under. Without ``asked``, the weights are opened bare, as a mesh may have shared them.
 
     Raises:
         CapacityError: See `open_checkpoint`.
@@ -213,13 +215,17 @@ async def open_model(
     """
     if await trio.to_thread.run_sync(is_store, directory):
         return await _open_store(directory, cache_dir)
-    modelfile = await trio.to_thread.run_sync(modelfile_named, asked, directory)
+    modelfile = await trio.to_thread.run_sync(_modelfile_for, asked, directory) if asked else None
     if modelfile is None:
         return await open_checkpoint(directory, cache_dir, progress, settings)
     opening = partial(Checkpoint.open, directory, cache_dir=cache_dir, modelfile=modelfile)
     checkpoint = await trio.to_thread.run_sync(opening)
     source = await open_checkpoint(directory, cache_dir, progress, settings, checkpoint=checkpoint)
     return replace(source, name=modelfile.name, ollama_name=modelfile.name)
+
+
+def _modelfile_for(asked: str, weights: Path) -> Modelfile | None:
+    return modelfile_named(asked, weights) or modelfile_named(model_name(weights), weights)
 
 
 async def _open_store(directory: Path, cache_dir: Path) -> ModelSource:

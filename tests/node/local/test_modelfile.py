@@ -10,6 +10,7 @@ import pytest
 
 from meshmoe.core.errors import JoinError
 from meshmoe.core.files import model_path
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.files.ollama import ollama_models
 from meshmoe.node.arrival import Arrival
 from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
@@ -117,6 +118,14 @@ async def test_the_modelfiles_messages_begin_every_chat(tiny, tmp_path):
 TEMPLATE = b"{{ .System }} Q: {{ .Prompt }} A:"
 
 
+def weights_named(name, directory):
+    """Return a file without a template whose ``general.name`` is this, or which has none."""
+    metadata, tensors = read_gguf(GGUF)
+    metadata = {key: value for key, value in metadata.items() if key not in ("tokenizer.chat_template", "general.name")}
+    metadata |= {"general.name": name} if name else {}
+    return rewrite_gguf(directory / "a.gguf", metadata, tensors).read_bytes()
+
+
 async def chatted(client, model, **options):
     body = {"model": model, "messages": HELLO, "options": GREEDY | options, "stream": False}
     answer = await client.post("/api/chat", json=body)
@@ -153,7 +162,7 @@ async def test_a_model_with_linked_blobs_follows_its_modelfile_as_that_changes(t
 @in_trio
 async def test_a_member_refuses_a_modelfile_that_its_mesh_does_not_serve(tmp_path):
     root = tmp_path / "ollama"
-    add_to_ollama(root, "mine", model=weights_without_template(tmp_path), template=TEMPLATE, system=b"Be brief.")
+    add_to_ollama(root, "mine", model=weights_named("Other", tmp_path), template=TEMPLATE, system=b"Be brief.")
     blob = model_path(ollama_models([root])["mine:latest"])
     async with open_test_mesh(tmp_path) as mesh:
         node = await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
@@ -176,32 +185,72 @@ async def test_a_member_refuses_a_modelfile_that_its_mesh_does_not_serve(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name_in_file", ["", "Other"])
+@pytest.mark.parametrize("name_in_file", ["", "Mine"])
 @in_trio
-async def test_every_node_applies_a_modelfile_that_the_shared_weights_lack(tmp_path, name_in_file):
-    metadata, tensors = read_gguf(GGUF)
-    metadata = {key: value for key, value in metadata.items() if key not in ("tokenizer.chat_template", "general.name")}
-    metadata |= {"general.name": name_in_file} if name_in_file else {}
-    weights = rewrite_gguf(tmp_path / "a.gguf", metadata, tensors).read_bytes()
+async def test_a_file_that_is_listed_under_ollamas_name_is_shared_with_its_modelfile(tmp_path, name_in_file):
     root = tmp_path / "ollama"
     for name in ("mine", "twin"):
-        add_to_ollama(root, name, model=weights, template=TEMPLATE, system=b"Be brief.")
+        add_to_ollama(root, name, model=weights_named(name_in_file, tmp_path), template=TEMPLATE, system=b"Be brief.")
     blob = model_path(ollama_models([root])["mine:latest"])
     async with open_test_mesh(tmp_path) as mesh:
-        await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
+        node = await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
         peer = await mesh.add("b", None, 1.0)
         await mesh.settle()
-        await mesh.remove(mesh.nodes[0])
-        node = await mesh.add("a", None, 1.0, ollama_dirs=(root,))
+        expected = await chatted(await client_of(node, mesh), "twin")
+        await until(lambda: len(peer.worker.pool.experts()) == len(peer.worker.model.experts))
+        await mesh.remove(node)
+        client = await client_of(peer, mesh)
+        for name in ("mine", "mine:latest", "default"):
+            assert await chatted(client, name) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name_in_file", ["mine:latest", "mine", "Other"])
+@in_trio
+async def test_no_node_answers_without_a_modelfile_that_the_shared_weights_lack(tmp_path, name_in_file):
+    layers = {"model": weights_named(name_in_file, tmp_path), "template": TEMPLATE, "system": b"Be brief."}
+    root = tmp_path / "ollama"
+    add_to_ollama(root, "twin", **layers)
+    blob = model_path(ollama_models([root])["twin:latest"])
+    names = ["mine", "mine:latest", *([] if name_in_file == "Other" else ["default"])]
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", blob, 1.0, model_asked=str(blob), ollama_dirs=(root,))
+        peer = await mesh.add("b", None, 1.0)
         clients = [await client_of(one, mesh) for one in (node, peer)]
         await mesh.settle()
+        add_to_ollama(root, "mine", **layers)  # after the weights have been shared
+        await node.models.refresh()
         await until(lambda: len(peer.models.status()) == 2)
-        assert node.models.default_name == (name_in_file or "mine:latest")
         expected = await chatted(clients[0], "twin")
         for client in clients:
-            for name in ("mine", "mine:latest", "twin", *([] if name_in_file else ["default"])):
-                assert await chatted(client, name) == expected
+            assert [await chatted(client, name) for name in names] == [expected] * len(names)
         assert not any(model.memory_bytes for model in node.models.status()), "all use the mesh's load"
+
+        await mesh.remove(node)
+        await until(lambda: "a" not in peer.network.gossip.view.nodes)
+        for name in names:
+            refused = await clients[1].post("/api/chat", json={"model": name, "messages": HELLO, "stream": False})
+            assert (refused.status_code, "mine:latest is on node a" in refused.text) == (503, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fits_alone", [False, True])
+@in_trio
+async def test_a_preset_runs_where_its_waiting_source_does(tiny, tmp_path, monkeypatch, fits_alone):
+    base = install(tiny(), tmp_path / "models", "acme/base")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models")
+        client = await client_of(node, mesh)
+        await client.post("/api/create", json={"model": "mine", "from": "acme/base", "system": "You are a pirate."})
+        expected = await chatted(client, "mine")
+        for model in (base, tiny(seed=1)):
+            await node.switcher.use(model)
+        if not fits_alone:
+            monkeypatch.setattr(node.memory, "offer", lambda: MemoryOffer(free_bytes=0))
+        await node.models.refresh()
+        selections = [await node.models.select(name) for name in ("mine", "acme/base")]
+        assert [one.is_mesh_model for one in selections] == [not fits_alone] * 2
+        assert await chatted(client, "mine") == expected
 
 
 @pytest.mark.slow
