@@ -205,7 +205,7 @@ class ModelTable:
     @property
     def may_run_custody(self) -> bool:
         """Whether no peer is still waking. A node that ran custody before that would fetch their experts."""
-        return not self.is_dormant or self.shared.peers_are("open")
+        return self.shared.are_peers_open if self.is_dormant else not self.shared.are_peers_waking
 
     def refusal(self, once_woken: Problem, now_open: Problem) -> MeshmoeError | None:
         """Return why the shared model would not serve a request, or None if it would.
@@ -447,7 +447,7 @@ class ModelTable:
             is_overdue = slot.mesh.is_outdated and self._now >= slot.drain_ends_s
             should_close = is_overdue or (entry.state != "open" and not slot.busy_peers())
         else:
-            if entry.state == "drained" and slot.peers_are("open", "drained"):
+            if entry.state == "drained" and slot.have_peers_answered and not slot.have_peers_closed:
                 entry.state = "open"
             should_close = entry.state == "drained" and slot.have_peers_answered
             entry.unloading = entry.unloading if entry.state == "drained" else None

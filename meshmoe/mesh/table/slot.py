@@ -5,8 +5,8 @@ peers, in which each agreement below holds at once.
 
 There is one drain. A node whose model the record no longer names admits no further requests, and reports ``drained``
 when its last one has ended. It closes the model once every peer has seen that record and has drained too. If the record
-names the model again, a drained node waits for all peers to see that: it resumes if none has closed, and otherwise
-closes and loads it with them.
+names the model again, a drained node waits for all peers to see that: it resumes if none has closed or one still
+serves, and otherwise closes and loads it with them.
 
 To custody, a node that has closed the model is one that has restarted. Custody is safe through restarts, so no expert
 is lost if nodes disagree, for example across a partition. The drain only keeps requests from being interrupted, and
@@ -144,10 +144,30 @@ class Slot:
             if peer.model not in (None, self.target.loaded_model) and (peer.state == "open" or not self._has_seen(peer))
         ]
 
-    def peers_are(self, *states: str) -> bool:
-        """Return whether all peers that take part have seen the record, and have its model in one of some states."""
+    @property
+    def are_peers_open(self) -> bool:
+        """Whether all peers that take part have seen the record, and have its model open."""
         peers = (peer for peer in self.mesh.peers.values() if peer.takes_part)
-        return all(self._has_seen(peer) and peer.model == self.target.model and peer.state in states for peer in peers)
+        return all(self._has_seen(peer) and self._has_loaded(peer) and peer.state == "open" for peer in peers)
+
+    @property
+    def are_peers_waking(self) -> bool:
+        """Whether a peer that takes part has drained or slept, and does not have the model open again."""
+        peers = (peer for peer in self.mesh.peers.values() if peer.takes_part)
+        return any(peer.state == "drained" or (peer.is_dormant and peer.state != "open") for peer in peers)
+
+    @property
+    def have_peers_closed(self) -> bool:
+        """Whether a drain has gone too far to be undone: a peer has closed the model, and none still serves it.
+
+        A peer that is loading it for the first time has not closed it.
+        """
+        peers = [peer for peer in self.mesh.peers.values() if peer.takes_part]
+        has_closed = any(peer.is_dormant and not self._has_loaded(peer) for peer in peers)
+        return has_closed and not any(peer.state == "open" and not peer.is_dormant for peer in peers)
+
+    def _has_loaded(self, peer: RunnerReport) -> bool:
+        return peer.model == self.target.model and peer.state in ("open", "drained")
 
     @property
     def have_peers_answered(self) -> bool:

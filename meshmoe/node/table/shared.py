@@ -348,7 +348,7 @@ class SharedDriver:
         await self.until(lambda: (entry := self.machine.occupant(self.machine.shared)) is None or not entry.users)
 
     async def until_peers_are_awake(self) -> None:
-        """After a sleep or a turn, wait until the peers have loaded their trunks too."""
+        """Wait until the peers that have slept, or have had another model, have loaded their trunks too."""
         with trio.move_on_after(_PEERS_LOAD_S_MAX):
             await self.until(lambda: self.machine.may_run_custody)
 

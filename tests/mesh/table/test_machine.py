@@ -85,7 +85,27 @@ def test_a_drained_node_admits_a_request_only_if_no_peer_has_closed(state):
     request = Request(DAY)
     assert table.handle(events.Asked(request), 6.0) == []
     expected = events.Admit(request) if state == "open" else events.Close(DAY, IDLE)
-    assert table.handle(with_peer(table.shared.target, state), 7.0) == [expected]
+    assert table.handle(with_peer(table.shared.target, state, is_dormant=state == "closed"), 7.0) == [expected]
+
+
+@pytest.mark.parametrize(("others_state", "has_slept"), [("open", False), ("drained", False), ("open", True)])
+def test_a_drained_node_does_not_close_because_a_peer_is_starting(others_state, has_slept):
+    table = drained()
+    request = Request(DAY)
+    table.handle(events.Asked(request), 6.0)
+    starting = RunnerReport(table.shared.target, DAY.digest, "opening", is_dormant=has_slept)
+    mesh = with_peer(table.shared.target, others_state)
+    assert table.handle(replace(mesh, peers={**mesh.peers, "c": starting}), 7.0) == [events.Admit(request)]
+
+
+@pytest.mark.parametrize(
+    ("state", "has_slept", "may_run"),
+    [("drained", False, False), ("opening", True, False), ("open", True, True), ("opening", False, True)],
+)
+def test_a_newcomer_waits_for_the_peers_that_are_waking(state, has_slept, may_run):
+    table = ModelTable(300.0, None, 3.0, "a")
+    table.handle(with_peer(Target(None, DAY.digest, 3), state, is_dormant=has_slept), 0.0)
+    assert table.may_run_custody == may_run
 
 
 @pytest.mark.parametrize(("reason", "stays"), [(Reason.IDLE, True), (Reason.STOPPED, True), (Reason.MEMORY, False)])

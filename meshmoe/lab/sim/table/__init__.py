@@ -16,7 +16,7 @@ their files, and share others, and computations fail. A seed has three parts:
 
 1. Nodes crash, return, pause and part.
 2. The mesh is healthy, but a drive stalls, a newcomer takes minutes to get the trunk, and a member leaves. Then
-   requests race with the mesh's falling asleep, a document search runs, and a node restarts.
+   requests race with the mesh's falling asleep while a node joins, a document search runs, and a node restarts.
 3. A node is off for good, or has lost some of its files.
 
 It also checks these properties:

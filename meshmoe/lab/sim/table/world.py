@@ -214,6 +214,7 @@ class TableWorld(_World):
         """Send requests without a keep-alive time over slow links, so that many meet a mesh as it falls asleep."""
         rng = self.rng
         self.network.weather = Weather(delay_s=0.2)
+        self.clock.after(rng.uniform(0, 10.0), self.join)
         for _ in range(_RACING_REQUESTS):
             node = rng.choice(self._staying())
             client = Client(node.name, None, self.clock.now, keep_alive_s=0.0, takes_s=rng.choice((0.02, 0.02, 0.5)))
