@@ -68,7 +68,7 @@ class Journey(NamedTuple):
 COMPLETION = Journey(
     name="a completion whose last layers a peer computes",
     files_max=30,
-    not_begun_in=("lab/", "node/", "network/", "sharing/drivers/", "sharing/weights/", "mesh/"),
+    not_begun_in=("lab/", "node/", "network/", "loading/", "sharing/drivers/", "sharing/weights/", "mesh/"),
     left_out=(),
 )
 DECISION = Journey(

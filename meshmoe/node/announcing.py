@@ -9,6 +9,7 @@ from meshmoe import __version__
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.loading.source import ModelSource
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.deletions import deletions_to_publish
 from meshmoe.mesh.gossip.messages import (
@@ -26,7 +27,6 @@ from meshmoe.network.network import Network
 from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.leases import KV_CACHE
 from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.deleted_chats import DeletedChats
 
 type State = Literal["starting", "serving", "leaving"]

@@ -20,6 +20,7 @@ from meshmoe.core.token import Contact
 from meshmoe.library.finding import DIGEST_CHARS, paths_of
 from meshmoe.library.history import Choice, log_following, log_using_peers
 from meshmoe.library.places import find_named, list_copies, modelfile_named
+from meshmoe.loading.source import ModelSource, Progress, open_last_model, open_model
 from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.switching.machine import ModelChosen
 from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
@@ -32,7 +33,7 @@ from meshmoe.network.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
 from meshmoe.node.switch.downloading import adopt_download
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.sharing.weights.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
+from meshmoe.sharing.weights.fetching import model_of_mesh
 from meshmoe.state.paths import download_dirs, store_for
 from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import Hello, Welcome

@@ -16,6 +16,8 @@ from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, NotRea
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of
+from meshmoe.loading.source import ModelSource
+from meshmoe.loading.trunk import drafter_bytes_for, load_for_node
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.gossip.whereabouts import Stored
@@ -37,7 +39,6 @@ from meshmoe.node.worker import Worker, connect_engine, create_worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.memory import MemoryDriver
 from meshmoe.sharing.weights.rechecks import DamagedTrunkError
-from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for, load_for_node
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.context import LastContext

@@ -25,6 +25,10 @@ from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of_loaded
+from meshmoe.loading.closing import unmap_weights
+from meshmoe.loading.loading_ahead import ExpertsAhead
+from meshmoe.loading.reloader import Reloader, announce_packed_copy, conditions_of
+from meshmoe.loading.source import ModelSource
 from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.files.local import is_download
@@ -37,11 +41,7 @@ from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.drivers.memory import MemoryDriver
 from meshmoe.sharing.remote.client import Client
-from meshmoe.sharing.weights.closing import unmap_weights
 from meshmoe.sharing.weights.damage import DamageGuard
-from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
-from meshmoe.sharing.weights.reloader import Reloader, announce_packed_copy, conditions_of
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import GpuRooms, first_offer, started_offer, with_kv_limit
 from meshmoe.state.paths import DELETED_CHATS, KV_FILES, weight_dirs
 from meshmoe.state.settings import NodeSettings

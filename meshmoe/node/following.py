@@ -14,6 +14,7 @@ import trio
 
 from meshmoe.core.errors import cause
 from meshmoe.core.token import Contact
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import TryAgainError
@@ -21,7 +22,6 @@ from meshmoe.node.attachment import Attachment, Host
 from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, keep_reconnecting
 from meshmoe.node.serving.requests import Meters
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_server import UnitServer
 
 logger = logging.getLogger(__name__)

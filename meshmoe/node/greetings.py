@@ -5,10 +5,10 @@ from __future__ import annotations
 from meshmoe import __version__
 from meshmoe.core.errors import StartAgainError
 from meshmoe.core.ids import NodeId
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.switching.records import NAME_CHARS_MAX, NO_MODEL, Ledger
 from meshmoe.network.network import Network
 from meshmoe.node.table.shared import SharedDriver
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import Hello, Welcome

@@ -23,6 +23,7 @@ from meshmoe.core.errors import JoinError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, Lane
 from meshmoe.core.token import Contact
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.admission.member_list import admission_proof
 from meshmoe.mesh.membership.config import MESH_NODES_MAX
 from meshmoe.mesh.membership.events import Learned
@@ -32,7 +33,6 @@ from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.membership_driver import MembershipDriver
 from meshmoe.network.network import Network
 from meshmoe.network.reachability import firewall_advice, first_open, name_taken
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.tasks import next_beat
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.callers import placeholder_for

@@ -18,12 +18,12 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.engine.draft_loading import attach_mtp, has_memory_for_mtp
 from meshmoe.engine.loaded_model import NO_DRAFTS, load_mtp
+from meshmoe.loading.source import ModelSource
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
 from meshmoe.model.store.side_unit import verify_side_unit
 from meshmoe.model.store.unit_names import MTP_NAME, UnitName
 from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.tasks import next_beat
 

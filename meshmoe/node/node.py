@@ -36,6 +36,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.token import Contact
 from meshmoe.library.removal import mark_in_use
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.mesh.table.events import BeganAsleep
@@ -59,7 +60,6 @@ from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.deleted_chats import DeletedChats
 from meshmoe.state.phase import Phase

@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId, in_runs
 from meshmoe.engine.scheduler.route_queues import RouteRecord
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import Availability, OwnState, start_advice
 from meshmoe.mesh.gossip.roster import stored_bitmaps
 from meshmoe.mesh.gossip.store import NodeView
@@ -24,7 +25,6 @@ from meshmoe.network.network import Network
 from meshmoe.node.served_model import usable_context
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.driver import now_s
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.status.benefits import add_benefits
 from meshmoe.status.connections import add_connections

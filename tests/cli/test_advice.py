@@ -31,7 +31,6 @@ ONLY_NAMED = {
     ("cli/settings/command.py", "meshmoe join"),
     ("core/files.py", "meshmoe pull"),
     ("cli/plan/commands.py", "meshmoe trace"),
-    ("sharing/weights/source.py", "meshmoe pull"),
 }
 """Messages that speak of a command, as in "in use by ...", and do not ask the user to type it."""
 

@@ -166,11 +166,11 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
     import_torch()
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.library.needs import needs_of
+    from meshmoe.loading.trunk import load_for_node
     from meshmoe.node.arrival import Arrival
     from meshmoe.node.local.usage import last_run
     from meshmoe.node.switch.driver import SwitchDriver
     from meshmoe.sharing.drivers.custody.file import CustodyFile
-    from meshmoe.sharing.weights.source import load_for_node
     from meshmoe.state.offers import memory_offer
 
     class Unrecorded(SwitchDriver):

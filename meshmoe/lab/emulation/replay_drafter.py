@@ -22,7 +22,7 @@ from torch import Tensor
 
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.speculative import DraftSequence, PromptLookup
-from meshmoe.sharing.weights import source as model_source
+from meshmoe.loading import trunk
 
 SCRIPT_VARIABLE = "MESHMOE_REPLAY_SCRIPT"
 """The environment variable that names the JSON file with the next request's `Script`."""
@@ -113,6 +113,6 @@ def _with_replay(model: LoadedModel, *_: object) -> LoadedModel:
 
 
 if __name__ == "__main__":
-    vars(model_source)["with_draft_model"] = _with_replay
+    vars(trunk)["with_draft_model"] = _with_replay
     cast(Any, PromptLookup).draft = lambda *_: ([], 0)
     runpy.run_module("meshmoe.cli.main", run_name="__main__")

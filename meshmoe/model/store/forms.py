@@ -1,7 +1,7 @@
 """Chooses the form in which a node keeps each of its experts. No I/O.
 
 `form_of` is the whole rule. `meshmoe.model.store.expert_store` writes the files of the mapped ones, and
-`meshmoe.sharing.weights.reloader` converts resident experts when the answer changes. A local model follows the same
+`meshmoe.loading.reloader` converts resident experts when the answer changes. A local model follows the same
 rule, as on a node with the RAM for all of its experts.
 
 Experts in IQ formats are expanded while they are loaded, which takes more memory than their files.

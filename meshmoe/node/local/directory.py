@@ -22,6 +22,7 @@ from meshmoe.library.finding import former_names
 from meshmoe.library.history import KnownModel, ModelHistory
 from meshmoe.library.matching import DEFAULT_NAME, Copy, Names, is_among, is_default
 from meshmoe.library.places import served_copies
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import last_seen, start_advice
 from meshmoe.mesh.gossip.messages import LocalModelInfo
 from meshmoe.mesh.gossip.store import NodeView
@@ -38,7 +39,6 @@ from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import model_name
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import SharedModelStatus
@@ -478,7 +478,7 @@ def _is_another_copy(copy: Copy, owner: Copy, waiting: Collection[str]) -> bool:
 def _checked_name(path: Path, cache_dir: Path) -> str:
     """Return the name under which a path is listed. Raises `CheckpointError` if there is no model. Blocks."""
     if not path.exists() or kind_of(path) == "generate":
-        Checkpoint.open(path, cache_dir=cache_dir)
+        Checkpoint.open(path, cache_dir=cache_dir).close()
     return model_name(path)
 
 

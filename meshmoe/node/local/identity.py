@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from hashlib import blake2b
 from importlib.metadata import version
 from pathlib import Path
@@ -30,8 +31,8 @@ def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
     facts: list[object] = [entry.kind]
     others = other_files(entry.path)
     if entry.kind == "generate":
-        checkpoint = Checkpoint.open(entry.path, cache_dir=settings.cache_dir)
-        facts.append(checkpoint.manifest(cache_dir=settings.cache_dir).model_digest)
+        with closing(Checkpoint.open(entry.path, cache_dir=settings.cache_dir)) as checkpoint:
+            facts.append(checkpoint.manifest(cache_dir=settings.cache_dir).model_digest)
     else:
         others = [*weight_files(entry.path), *others]
     facts += [(path.name, _checksum(path, settings.cache_dir)) for path in others]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,10 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel, recommended_sampling
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
+from meshmoe.loading.closing import close_weights
+from meshmoe.loading.reloader import Reloader
+from meshmoe.loading.source import ModelSource, open_checkpoint
+from meshmoe.loading.trunk import drafter_bytes_for, load_for_node
 from meshmoe.memory.lone import resident_bytes, with_resident_weights
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
@@ -37,6 +42,7 @@ from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
+from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import are_experts_large
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
@@ -48,11 +54,10 @@ from meshmoe.node.serving.leases import grammar_bytes, overhead_bytes
 from meshmoe.node.table.assembly import make_room, open_generator
 from meshmoe.node.table.runner import Runner
 from meshmoe.sharing.drivers.memory import MemoryDriver
-from meshmoe.sharing.weights.closing import close_weights
 from meshmoe.sharing.weights.rechecks import FileChecks
-from meshmoe.sharing.weights.reloader import Reloader
-from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for, load_for_node, open_checkpoint
 from meshmoe.state.settings import NodeSettings
+
+logger = logging.getLogger(__name__)
 
 
 class ModelCard(NamedTuple):
@@ -85,7 +90,8 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
         return ModelCard(
             str(model.config.model_type), model.tokens_max, None, {}, False, dimensions, _encoder_storage(entry)
         )
-    return card_of(Checkpoint.open(entry.path, cache_dir=cache_dir), modelfile_of(entry))
+    with closing(Checkpoint.open(entry.path, cache_dir=cache_dir)) as checkpoint:
+        return card_of(checkpoint, modelfile_of(entry))
 
 
 def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vision: bool = False) -> ModelCard:
@@ -205,8 +211,7 @@ class _LoneLoader:
                 await trio.to_thread.run_sync(
                     note_custody, path, settings.state_dir, self._source.manifest.model_digest
                 )
-            load = partial(load_for_node, settings, self._source, is_shared=False)
-            return await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(_load_on_any_device, settings, self._source, abandon_on_cancel=True)
 
     def _least_bytes(self, can_page: bool) -> int:
         least_bytes = resident_bytes(self._needs, self._settings.context_tokens, can_page=can_page)
@@ -259,6 +264,16 @@ class _LoneLoader:
             if first_use is not None:
                 await first_use.finish()
             nursery.cancel_scope.cancel()
+
+
+def _load_on_any_device(settings: NodeSettings, source: ModelSource) -> LoadedModel:
+    """Load a trunk for the GPU of ``--device``, or else for the CPU. That option binds only the shared model. Blocks."""
+    try:
+        model = load_for_node(settings, source, has_all_experts=True)
+    except GpuError as error:
+        logger.warning("%s: %s is computed on the CPU", error, source.name)
+        model = load_for_node(replace(settings, device="cpu"), source, has_all_experts=True)
+    return replace(model, gpu_wanted=False)
 
 
 async def _load_experts(plan: EnginePlan, loader: Reloader) -> None:

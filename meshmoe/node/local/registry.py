@@ -12,6 +12,7 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
@@ -33,7 +34,6 @@ from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.runner import Runner
 from meshmoe.node.table.shared import SharedDriver, key_of
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import REFERENCES_FILE
 from meshmoe.status.schema import LocalModelStatus
 from meshmoe.transport.messages import Patience, RequestHead

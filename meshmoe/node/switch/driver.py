@@ -37,6 +37,8 @@ from meshmoe.library.hub.staging import download_digest
 from meshmoe.library.matching import Match, resolve
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody
+from meshmoe.loading.closing import close_weights, closed_on_error
+from meshmoe.loading.source import ModelSource, open_last_model, open_model
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.roster import switch_reports
 from meshmoe.mesh.switching.machine import (
@@ -74,8 +76,6 @@ from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network
 from meshmoe.node.switch.preparing import Candidate, Preparer, can_page, describe, describe_on_hub, failure, try_model
 from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.closing import close_weights, closed_on_error
-from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings

@@ -16,14 +16,15 @@ import trio
 from meshmoe.core.errors import MeshmoeError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.loading.closing import close_weights
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.network import Network
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.waiting import WaitingModels, preparations_for
-from meshmoe.sharing.weights.closing import close_weights
-from meshmoe.sharing.weights.source import ModelSource, fetch_model
+from meshmoe.sharing.weights.fetching import fetch_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.paths import store_for
 from meshmoe.status.schema import LeaveProgress

@@ -27,6 +27,8 @@ from meshmoe.library.hub.staging import download_digest, staging_store
 from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
 from meshmoe.library.places import place_for
+from meshmoe.loading.source import ModelSource
+from meshmoe.loading.trunk import load_for_node
 from meshmoe.memory.division import holdable_bytes
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
@@ -53,7 +55,7 @@ from meshmoe.network.transfers.transfer import from_any_peer
 from meshmoe.node.switch.downloading import Downloader, disk_space_for
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
-from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
+from meshmoe.sharing.weights.fetching import fetch_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.paths import store_for

@@ -12,6 +12,7 @@ import trio
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.loading.closing import close_loaded
 from meshmoe.memory.division import context_loss, usable_offer
 from meshmoe.memory.lone import resident_bytes, wanted_ram_bytes
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
@@ -20,7 +21,6 @@ from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.table.runner import Runner
 from meshmoe.sharing.drivers.memory import MemoryDriver, release_pinned_memory, release_workspaces
-from meshmoe.sharing.weights.closing import close_loaded
 from meshmoe.state.offers import gpus_of, offer_with
 from meshmoe.state.settings import NodeSettings
 

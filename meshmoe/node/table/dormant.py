@@ -14,6 +14,7 @@ from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
+from meshmoe.loading.source import ModelSource
 from meshmoe.memory.division import holdable_bytes
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.availability import Availability, OwnState
@@ -29,7 +30,6 @@ from meshmoe.native.packed_files import are_experts_large
 from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.hub import hub_access_for
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.context import LastContext

@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.roster import runner_reports
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.table import events
@@ -24,7 +25,6 @@ from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.node.table.runner import Sharing
 from meshmoe.node.worker import Worker
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
 

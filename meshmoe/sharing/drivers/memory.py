@@ -100,14 +100,14 @@ def require_context(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> None:
     """Raise `CapacityError` if the first of some nodes would refuse a shared model for its ``--context``."""
     division = divide_memory(needs, [usable_offer(offer, needs) for offer in offers])
     tokens = pipeline_tokens(needs, division)
-    if (problem := context_refusal(offers[0], needs, tokens, _memory_advice(is_shared=True))) is not None:
+    if (problem := context_refusal(offers[0], needs, tokens, _memory_advice(has_mesh=True))) is not None:
         raise problem
 
 
-def _memory_advice(*, is_shared: bool) -> str:
+def _memory_advice(*, has_mesh: bool) -> str:
     if is_memory_limited():
         return "raise --memory"
-    return "add a machine" if is_shared else "free some memory"
+    return "add a machine" if has_mesh else "free some memory"
 
 
 class MemoryDriver:
@@ -192,7 +192,7 @@ class MemoryDriver:
             return None
         backend = self._engine.backend
         tokens = max(backend.tokens_max, backend.tokens_max_before, self.expected_tokens())
-        problem = context_refusal(self.offer, self._needs, tokens, _memory_advice(is_shared=self._peers is not None))
+        problem = context_refusal(self.offer, self._needs, tokens, _memory_advice(has_mesh=self._peers is not None))
         self._has_held_context = problem is None
         return problem
 

@@ -1,7 +1,7 @@
 """Checks a running node's weight files again, to find what has changed since they were loaded.
 
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
-every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.sharing.weights.reloader` replaces
+every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.loading.reloader` replaces
 an expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
 mapped trunk is damaged stops, and packs that file again at its next start. `meshmoe.sharing.weights.damage` discards
 what the damaged weights have computed.

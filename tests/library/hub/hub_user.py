@@ -24,11 +24,11 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.finding import Flags, choose_model
 from meshmoe.library.history import read_history
 from meshmoe.library.places import find_model, list_copies, needs_download
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.custody.records import CustodyState, decode_state
 from meshmoe.model.files import local
 from meshmoe.node.arrival import Arrival
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import CUSTODY_FILE, data_dir, state_dir
 from meshmoe.state.security import Security
 from tests.library.hub.hub_support import REPO, Hub

@@ -15,12 +15,12 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.encoders.vision.images import decoding_bytes
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.speculative import OFF
+from meshmoe.loading.trunk import drafter_bytes_for
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.local import loading
 from meshmoe.node.serving import leases
 from meshmoe.node.serving.account import MemoryAccount, Usage
 from meshmoe.node.serving.leases import ResponseLeases, overhead_bytes
-from meshmoe.sharing.weights.source import drafter_bytes_for
 from tests.engine.support import EDGE_12M
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio

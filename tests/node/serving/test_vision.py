@@ -35,6 +35,7 @@ from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, PromptImage, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.loading.source import open_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.store.partial import PartialStore
@@ -43,7 +44,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.serving.account import MemoryAccount
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
-from meshmoe.sharing.weights.source import fetch_model, open_checkpoint
+from meshmoe.sharing.weights.fetching import fetch_model
 from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.engine.support import pool_of
 from tests.variants import slow_except

@@ -108,7 +108,7 @@ async def ask_about_an_image(client, name):
 @pytest.mark.parametrize("kind", ["mtp", "assistant", "model"])
 @in_trio
 async def test_a_drafter_holds_nothing_once_its_model_is_unloaded(tiny, tmp_path, monkeypatch, kind, is_shared):
-    monkeypatch.setattr("meshmoe.sharing.weights.source._must_map_trunk", lambda *_: True)
+    monkeypatch.setattr("meshmoe.loading.trunk._must_map_trunk", lambda *_: True)
     path, options = with_drafter(kind, tiny, tmp_path / "made")
     async with until_unloaded(tmp_path, path, is_shared, **options) as client:
         tokens_of(await complete(client, path.name))

@@ -8,13 +8,13 @@ import pytest
 import trio
 
 from meshmoe.core.ids import ExpertId
+from meshmoe.loading import reloader
 from meshmoe.model.files.local import RECORD_FILE, is_download
 from meshmoe.model.store import expert_store
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.sharing.drivers.custody import spare_experts
 from meshmoe.sharing.drivers.custody.spare_experts import surplus
-from meshmoe.sharing.weights import reloader
 from tests.model.store.stores import map_small_experts, small_gguf, watch_received
 from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone

@@ -17,6 +17,8 @@ from meshmoe.core.messages import Lane, Message
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.loading.reloader import Reloader, conditions_of
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import Availability
 from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
@@ -51,8 +53,6 @@ from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.custody.history import CustodyHistory
 from meshmoe.sharing.drivers.custody.inventory import Inventory
 from meshmoe.sharing.drivers.custody.leaving import HandOverWatch
-from meshmoe.sharing.weights.reloader import Reloader, conditions_of
-from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
 from meshmoe.status.schema import LeaveProgress
 from meshmoe.transport.base import Parcel

@@ -10,11 +10,11 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.library.hub_cache import is_offline
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import HubAccess
 from meshmoe.network.network import Network
 from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
-from meshmoe.sharing.weights.source import ModelSource
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from trio.testing import MockClock
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.loading.reloader import Reloader
 from meshmoe.model.store.forms import Conditions, Form, form_of
-from meshmoe.sharing.weights.reloader import Reloader
 
 EXPERTS = [ExpertId(layer, index) for layer in range(2) for index in range(3)]
 DOWNLOAD = Conditions("download", "auto", False, True, (10, 10), (5, 7), capacity_bytes=40, ram_bytes=40)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, Protocol
 
 import trio
 
@@ -15,10 +15,9 @@ from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.loading.loading_ahead import ExpertsAhead
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.forms import Conditions, Form, form_of
-from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
-from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +57,13 @@ def conditions_of(
 def announce_packed_copy(model: LoadedModel, files: ExpertStore) -> None:
     """Tell the user what a packed copy of the model's files will cost."""
     files.announce_copy(sum(model.expert_bytes[expert.layer] for expert in model.experts))
+
+
+class Intake(Protocol):
+    """Gets a resident expert's weights again; see `meshmoe.sharing.weights.unit_intake.ExpertIntake`."""
+
+    async def reload(self, expert: ExpertId, *, is_usable: bool = True) -> None:
+        """Replace its weights in the pool. After a failure, the old ones stay only with ``is_usable``."""
 
 
 class Reloader:
@@ -137,7 +143,7 @@ class Reloader:
             held_bytes = 0
         return form_of(expert.layer, self.conditions, held_bytes, is_hurried=is_hurried)
 
-    async def run(self, intake: ExpertIntake) -> None:
+    async def run(self, intake: Intake) -> None:
         """Work until cancelled."""
         finished = None
         while True:
@@ -155,7 +161,7 @@ class Reloader:
             if is_settled and not self._woken.is_set() and await trio.to_thread.run_sync(self.drop_unused_copies):
                 finished = state
 
-    async def _convert(self, intake: ExpertIntake, *, is_settled: bool) -> None:
+    async def _convert(self, intake: Intake, *, is_settled: bool) -> None:
         """Reload the experts in the wrong form, until something more urgent comes. Only making space cannot wait."""
         if not is_settled and not self.conditions.compact_layers:
             return

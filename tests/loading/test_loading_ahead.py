@@ -14,10 +14,10 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine import engine, loaded_model
 from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.loading.loading_ahead import ExpertsAhead
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.native.packed_files import PackedFiles
-from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 
@@ -30,7 +30,7 @@ def mapped(mapped_range=(1, 1)):
 
 
 def ahead_of(load, monkeypatch):
-    monkeypatch.setattr("meshmoe.sharing.weights.loading_ahead.cores", lambda: 1)
+    monkeypatch.setattr("meshmoe.loading.loading_ahead.cores", lambda: 1)
     model = SimpleNamespace(experts=EXPERTS, load_expert=lambda _, expert: load(expert))
     return ExpertsAhead(model, SimpleNamespace(source=None))
 
