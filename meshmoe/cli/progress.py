@@ -134,11 +134,11 @@ async def show_progress(node: Node, console: Console) -> None:
 
 async def show_switches(node: Node, console: Console) -> None:
     """Show how far the mesh is with fetching each model that it is asked to share, until cancelled."""
-    switcher = node.switcher
+    commands = node.shared.commands
     while True:
-        await switcher.until_preparing()
+        await commands.until_preparing()
         with showing(console) as show:
-            while switcher.ledger.preparing is not None and (switch := switcher.status()) is not None:
+            while node.switcher.ledger.preparing is not None and (switch := commands.status()) is not None:
                 show(switch_steps(switch))
                 await trio.sleep(0.5)
 

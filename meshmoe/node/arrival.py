@@ -127,26 +127,26 @@ class Arrival:
         is_alone = not has_company and not settings.peers
         last_digest = self._restore_choice(last_digest, is_alone=is_alone)
         if last_digest is None and is_alone:  # it may have been killed before it had claimed any expert
-            last_digest = next((known.ref.digest for known in switcher.history.models[-1:] if known.path), None)
+            last_digest = next((known.ref.digest for known in switcher.files.history.models[-1:] if known.path), None)
         self._last_digest = last_digest
         if not is_member or (is_alone and switcher.ledger.model_digest == NO_MODEL.digest):
             switcher.forget_ledger()
         wanted = self._wanted
         if settings.model is None and wanted is None and is_member:
             self.may_lack_model = await self._starts_without_model(is_alone=is_alone)
-            if is_alone and switcher.history.shares_none and not self.may_lack_model:
+            if is_alone and switcher.files.history.shares_none and not self.may_lack_model:
                 self.own = await self._open_last_run(progress)
             if self.may_lack_model or self.own is not None:
                 return
         self.own = await self._open_named(progress)
         if self.own is not None:
             digest = self.own.manifest.model_digest
-            is_known = wanted is not None and switcher.history.of_digest(digest) is not None
+            is_known = wanted is not None and switcher.files.history.of_digest(digest) is not None
             self._is_foreign = not (is_member and (is_known or digest == last_digest))
             if self._is_foreign:
-                switcher.keep_choice(None)
+                switcher.files.keep_choice(None)
                 return
-            await switcher.remember(self.own)
+            await switcher.files.remember(self.own)
             if wanted is None or wanted.digest == digest:
                 return
         named = self.own
@@ -154,7 +154,7 @@ class Arrival:
             last_digest = await trio.to_thread.run_sync(partial(last_mesh_model, settings, has_company=has_company))
             self._last_digest = last_digest
         if wanted is not None:
-            self.own = await switcher.open_known(wanted)
+            self.own = await switcher.files.open_known(wanted)
         elif not settings.peers:
             self.own = await self._open_last()
         if self.own is None and not settings.peers and wanted is None and last_digest is None:
@@ -172,11 +172,11 @@ class Arrival:
         """Return whether a node whose mesh has not switched to a model goes without one. A member does as it did."""
         if is_alone and not await trio.to_thread.run_sync(knows_members, self._settings):
             return self._settings.no_model
-        return self._switcher.history.shares_none or self._switcher.ledger.model_digest == NO_MODEL.digest
+        return self._switcher.files.history.shares_none or self._switcher.ledger.model_digest == NO_MODEL.digest
 
     def _restore_choice(self, last_digest: str | None, *, is_alone: bool) -> str | None:
         """Undo the replacement of a model whose files were missing. Returns the digest of the model to start with."""
-        choice = self._switcher.history.choice
+        choice = self._switcher.files.history.choice
         if choice is None:
             return last_digest
         if is_alone:
@@ -187,7 +187,7 @@ class Arrival:
                 "other nodes have joined while %s was missing: `meshmoe model use NAME` switches to it",
                 choice.model.name,
             )
-        self._switcher.keep_choice(None)
+        self._switcher.files.keep_choice(None)
         return last_digest
 
     async def _open_named(self, progress: Progress) -> ModelSource | None:
@@ -199,7 +199,7 @@ class Arrival:
             asked = await trio.to_thread.run_sync(self._asked)
             return await open_model(settings.model, settings.cache_dir, progress, settings, asked=asked)
         except CheckpointError as error:
-            is_current = self._switcher.history.is_current(settings.model)
+            is_current = self._switcher.files.history.is_current(settings.model)
             if not is_current or not await trio.to_thread.run_sync(is_returning, settings):
                 raise
             log_using_peers(error)
@@ -212,7 +212,7 @@ class Arrival:
             JoinError: The mesh serves these weights without that Modelfile, which only a switch can add.
         """
         settings = self._settings
-        history = self._switcher.history
+        history = self._switcher.files.history
         assert settings.model is not None
         known = [one for one in history.models if one.path == str(model_path(settings.model))]
         if not (self._has_company and self.is_member and known) or any(one.ollama_name for one in known):
@@ -239,8 +239,8 @@ class Arrival:
         """Open the model that this node served last, if it is still on this machine."""
         if self._last_digest is None:
             return None
-        if (known := self._switcher.history.of_digest(self._last_digest)) is not None and known.path:
-            return await self._switcher.open_known(known.ref)
+        if (known := self._switcher.files.history.of_digest(self._last_digest)) is not None and known.path:
+            return await self._switcher.files.open_known(known.ref)
         return await open_last_model(self._settings, self._last_digest)
 
     async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource | None:
@@ -253,7 +253,7 @@ class Arrival:
         """
         switch = self._switcher.ledger.decided
         digest = self._wanted.digest if self._wanted is not None else self._last_digest or ""
-        last = self._switcher.history.of_digest(digest)
+        last = self._switcher.files.history.of_digest(digest)
         copies = await trio.to_thread.run_sync(list_copies, self._settings.state_dir)
         name = last.ref.name if last is not None else f"this node's last model ({digest[:DIGEST_CHARS]})"
         problem = f"the files of {name} are missing" + (f" from {last.path}" if last is not None and last.path else "")
@@ -278,10 +278,10 @@ class Arrival:
             source = named
             if last is not None and last.path:
                 choice = Choice(last.ref, self._switcher.ledger)  # its drive may be back at the next start
-        self._switcher.keep_choice(choice)
+        self._switcher.files.keep_choice(choice)
         if switch is not None:
             self._switcher.forget_ledger()
-        await self._switcher.save(even_if_unchanged=switch is not None)
+        await self._switcher.files.save(even_if_unchanged=switch is not None)
         return source
 
     def after(self, network: Network, *, is_connected: bool) -> Arrival:
@@ -308,7 +308,7 @@ class Arrival:
         if kept is not None:
             self.own = kept
         elif self._wanted is not None:
-            self.own = await self._switcher.open_known(self._wanted)
+            self.own = await self._switcher.files.open_known(self._wanted)
         else:
             self.may_lack_model = True
         self.has_opened = True
@@ -342,7 +342,7 @@ class Arrival:
             self._has_arrived = True
             return
         require_same_release(welcome.node, welcome.arithmetic)
-        await switcher.joined()
+        await switcher.files.save(even_if_unchanged=True)
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
         self._has_arrived = True
         if wanted is not None and wanted.digest != welcome.model_digest:
@@ -371,9 +371,9 @@ class Arrival:
         else:
             network.fetch_weights_of(welcome.model_digest)
             if wanted is not None:
-                source = source or await self._switcher.open_known(wanted)
-            elif (known := self._switcher.history.of_digest(welcome.model_digest)) is not None and known.path:
-                source = source or await self._switcher.open_known(known.ref)
+                source = source or await self._switcher.files.open_known(wanted)
+            elif (known := self._switcher.files.history.of_digest(welcome.model_digest)) is not None and known.path:
+                source = source or await self._switcher.files.open_known(known.ref)
             source = source or await self._open_same_revision(welcome)
             try:
                 source = await model_of_mesh(welcome, source, network, self._settings)
@@ -381,7 +381,7 @@ class Arrival:
                 raise (error if self._is_first else TryAgainError(str(error))) from None
         assert source is not None
         digest = source.manifest.model_digest
-        known = self._switcher.history.of_digest(digest)
+        known = self._switcher.files.history.of_digest(digest)
         ref = wanted if wanted is not None and wanted.digest == digest else None
         # A model has the same names on every node, wherever each has its files from.
         hub_names = ref and ref.hub_name, welcome and welcome.hub_name, source.hub_name, known and known.ref.hub_name
@@ -425,7 +425,7 @@ class Arrival:
                     "switch the mesh with `meshmoe model use NAME`, or add --new-mesh to start a new mesh"
                 )
             self._switcher.forget_ledger()  # no other member can disagree
-            await self._switcher.joined()
+            await self._switcher.files.save(even_if_unchanged=True)
 
     async def _greet_peers(self, greeter: JoinClient, hello: BuildHello) -> Welcome | None:
         """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
@@ -476,11 +476,11 @@ class Arrival:
 
     async def _open_reappeared(self) -> ModelSource | None:
         """Open the mesh's model if its files have appeared since the start, as those on a late drive do."""
-        known = self._switcher.history.of_digest(self._wanted.digest if self._wanted else self._last_digest or "")
+        known = self._switcher.files.history.of_digest(self._wanted.digest if self._wanted else self._last_digest or "")
         if known is None or self._has_reappeared or not await trio.to_thread.run_sync(known.has_files):
             return None
         self._has_reappeared = True
-        return await self._switcher.open_known(known.ref)
+        return await self._switcher.files.open_known(known.ref)
 
 
 def _is_deleted_download(path: str) -> bool:

@@ -155,11 +155,11 @@ class Attachment:
     async def _follow_updated_files(self) -> None:
         """If the user has updated the model's files while it slept, switch to those."""
         source = self._source
-        switcher = self._node.shared.switcher
+        shared = self._node.shared
         stamp = await trio.to_thread.run_sync(self._disk.read_stamp, abandon_on_cancel=True)
         if source.path is not None and stamp != self._disk.opened_stamp:
             logger.info("the files of %s have changed", source.name)
-            await switcher.use(source.path, may_sleep=switcher.ledger.may_sleep, asked=source.ollama_name)
+            await shared.commands.use(source.path, may_sleep=shared.switcher.ledger.may_sleep, asked=source.ollama_name)
             self._disk.opened_stamp = stamp
 
     @asynccontextmanager
@@ -288,7 +288,7 @@ class _MeshLoader:
                 f"{welcome.node} computes with {welcome.arithmetic}, this node with {arithmetic}: "
                 "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
             )
-        await shared.switcher.remember(self._source, trunk)
+        await shared.switcher.files.remember(self._source, trunk)
         self._network.gossip.view.limit([layer.n_experts for layer in trunk.layers])
         loading_bytes = 0
         if settings.local_memory_bytes is None:  # With it, the part of the local models is set aside anyway.

@@ -92,9 +92,9 @@ class Follower:
             shared.source = source
             self._node.announce()
             self._server.share(source.manifest.model_digest, source.source)
-            await switcher.remember(source)
-        elif not switcher.history.shares_none and switcher.ledger.latest is None:
-            await self._node.models.adopt_last_shared(switcher.history)
+            await switcher.files.remember(source)
+        elif not switcher.files.history.shares_none and switcher.ledger.latest is None:
+            await self._node.models.adopt_last_shared(switcher.files.history)
         nursery.start_soon(switcher.serve, network, self._server, source)
         hello = partial(self._greetings.hello, source)
         at_once = switcher.ledger.model is not None or shared.is_asleep or source is None
@@ -136,7 +136,7 @@ class Follower:
         kept = self._kept_model()
         if kept is None:
             if shared.source is not None:
-                switcher.set_aside(shared.source)
+                switcher.files.set_aside(shared.source)
             if switcher.ledger.decided is None or not switcher.ledger.decided.is_turn:
                 shared.meters = Meters()
         self._server.share(None, None)
@@ -144,7 +144,7 @@ class Follower:
         shared.arrival = shared.arrival.after(self._network, is_connected=is_connected)
         self._node.announce()
         switcher.drop_model()
-        await switcher.save()
+        await switcher.files.save()
         await shared.arrival.open_next_model(kept)
         shared.update()
 

@@ -219,8 +219,8 @@ class Node:
             nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
             while not self._stop.is_set():
                 await self._take_part(rng)
-            self.switcher.close()
-            await self.switcher.save()
+            self.switcher.files.close()
+            await self.switcher.files.save()
             nursery.cancel_scope.cancel()
         if self._failure is not None:
             raise self._failure

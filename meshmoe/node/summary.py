@@ -76,8 +76,8 @@ def status_of(node: _Node) -> NodeStatus:
         encoders=node.models.encoder_backends(),
         local_models=node.models.status(),
         shared_models=node.models.shared_status(),
-        switch=node.switcher.status(),
-        model_warning=node.switcher.model_warning(),
+        switch=node.shared.commands.status(),
+        model_warning=node.shared.commands.model_warning(),
     )
     if network is not None:
         status = with_network(status, network, worker, node.models.only_models())

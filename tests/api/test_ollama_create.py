@@ -116,7 +116,7 @@ async def test_a_model_created_from_a_shared_one_keeps_its_weights_when_another_
         first = node.shared.model_name
         expected = await chat(client, first, num_predict=8)
         assert (await create(client, "early", first, parameters={"num_predict": 8})).is_success
-        await node.switcher.use(other)
+        await node.shared.commands.use(other)
         assert (await create(client, "late", first, parameters={"num_predict": 8})).is_success
         assert await chat(client, "other", num_predict=8) != expected
         assert [await chat(client, name) for name in ("early", "late")] == [expected] * 2

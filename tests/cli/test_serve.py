@@ -37,7 +37,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
             self.settings, self.generation, self.ready = settings, 1, trio.Event()
             self.shared = SimpleNamespace(changes=0, until=lambda _: trio.Event().wait())
             self.worker = None
-            self.switcher = SimpleNamespace(until_preparing=trio.sleep_forever)
+            self.shared.commands = SimpleNamespace(until_preparing=trio.sleep_forever)
             self.status = lambda: SimpleNamespace(model=None, transfers=[], coverage=None, phase="starting", peers=[])
 
         async def run(self):

@@ -137,7 +137,7 @@ async def test_a_lone_node_serves_its_named_model_while_the_new_one_is_missing(t
     first, second = (shutil.copytree(tiny(seed=seed), tmp_path / f"m{seed}") for seed in (1, 2))
     async with open_test_mesh(tmp_path) as mesh:
         a = await mesh.add("a", first, 1.0)
-        await a.switcher.use(second)
+        await a.shared.commands.use(second)
         await mesh.remove(a)
         assert start_of(tmp_path / "a", first).model is None
         away = second.rename(tmp_path / "away")
@@ -220,17 +220,17 @@ async def test_a_refused_model_is_deleted_or_can_be(tiny, tmp_path, monkeypatch)
         await mesh.add("b", tiny(), 1.0)
         await mesh.settle()
         with pytest.raises(CheckpointError, match="chat template is not valid Jinja"):
-            await a.switcher.use(broken)
+            await a.shared.commands.use(broken)
         assert is_unlocked(broken)
 
         with monkeypatch.context() as patch, pytest.raises(MeshmoeError, match="on b, the disk is full"):
             patch.setattr(PartialStore, "begin", disk_is_full)
-            await a.switcher.use(new)
+            await a.shared.commands.use(new)
         await until(lambda: not list((tmp_path / "b" / "models").iterdir()) and is_unlocked(new))
 
         monkeypatch.setattr(preparing.Preparer, "_fetch_experts", cannot_fetch)
         with pytest.raises(MeshmoeError, match="on b, no"):
-            await a.switcher.use(new)
+            await a.shared.commands.use(new)
         (kept,) = (tmp_path / "b" / "models").iterdir()
         await until(lambda: is_unlocked(kept))
 
@@ -252,7 +252,7 @@ async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_
         await mesh.settle()
         of_first = tokens_of(await complete(client, "Org-First"))
         async with trio.open_nursery() as nursery, a.models.use(await a.models.select(None)):  # delays the switch
-            nursery.start_soon(a.switcher.use, second)
+            nursery.start_soon(a.shared.commands.use, second)
             await until(lambda: a.shared.machine.is_changing)
             nursery.start_soon(ask, "default")
             nursery.start_soon(ask, "Org-First")
@@ -262,7 +262,7 @@ async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_
             assert (await client.get("/health")).status_code == 503
         assert (answers["default"].json()["model"], tokens_of(answers["Org-First"])) == ("second", of_first)
 
-        await a.switcher.use(first)
+        await a.shared.commands.use(first)
         await client.request("DELETE", "/mesh/model", json={"name": "second"})
         with pytest.raises(RequestError, match="serves 'Org-First' now, not 'second'"):
             await a.models.select("second")

@@ -306,10 +306,11 @@ async def mesh_model(request: Request) -> ASGIApp:
     """
     body = await _body(request, UseModelBody)
     if request.method == "DELETE":
-        if isinstance(node := request.app.state.service, Node) and (name := node.switcher.cancel_download(body.name)):
+        node = request.app.state.service
+        if isinstance(node, Node) and (name := node.shared.commands.cancel_download(body.name)):
             return JsonResponse({"done": True, "model": name})
         model = registry_of(request).select_shared(body.name)
-        await while_wanted(request, partial(request.app.state.service.switcher.stop_sharing, model.digest))
+        await while_wanted(request, partial(request.app.state.service.shared.commands.stop_sharing, model.digest))
         return JsonResponse({"done": True, "model": model.name})
     if body.path:
         caller_of(request).require(Permission.SOCKET, "giving a path")
@@ -320,7 +321,7 @@ async def mesh_model(request: Request) -> ASGIApp:
         raise NotReadyError(
             f"node {service.settings.node} is away from its mesh: start another member to switch models"
         )
-    switcher = service.switcher
+    commands = service.shared.commands
     wanted: Path | ModelRef | str = Path(body.path)
     asked = body.asked
     if body.name and body.download:
@@ -336,14 +337,14 @@ async def mesh_model(request: Request) -> ASGIApp:
         async def report() -> None:
             while True:
                 await trio.sleep(_PROGRESS_S)
-                if (status := switcher.status()) is not None:
+                if (status := commands.status()) is not None:
                     with trio.CancelScope(shield=True, deadline=trio.current_time() + 5):  # keep lines whole
                         await pieces.send(encode_line(status) + b"\n")
 
         try:
             async with watching(request), trio.open_nursery() as nursery:
                 nursery.start_soon(report)
-                name, switched = await switcher.use(wanted, forced=body.force, may_sleep=body.may_sleep, asked=asked)
+                name, switched = await commands.use(wanted, forced=body.force, may_sleep=body.may_sleep, asked=asked)
                 nursery.cancel_scope.cancel()
             await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
         except Exception as group:
@@ -355,7 +356,7 @@ async def mesh_model(request: Request) -> ASGIApp:
 
 
 async def _model_to_share(request: Request, name: str) -> tuple[Path | ModelRef, str]:
-    """Return what `SwitchDriver.use` needs for a name, and the full name. Raises `RequestError`."""
+    """Return what `SwitchCommands.use` needs for a name, and the full name. Raises `RequestError`."""
     found = resolve(name, await registry_of(request).shareable(), loosest_for_command(name))
     if found is None:
         raise RequestError(f"this mesh has not served a model named {name!r}", http_status=404)
@@ -364,7 +365,7 @@ async def _model_to_share(request: Request, name: str) -> tuple[Path | ModelRef,
         node = next((one.node for one in registry_of(request).status() if one.name == found.name), "another node")
         what = f"{name} is on {node}: run `meshmoe model use NAME` there, or first `meshmoe pull NAME` here"
         raise RequestError(what, code="model_on_peer", http_status=409)
-    known = request.app.state.service.switcher.history.of_digest(found.digest)
+    known = request.app.state.service.switcher.files.history.of_digest(found.digest)
     return found.path if known is None else known.ref, found.name
 
 

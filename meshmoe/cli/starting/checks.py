@@ -173,22 +173,15 @@ def _check_model(settings: NodeSettings, has_company: bool, needs_capacity: bool
     from meshmoe.sharing.drivers.custody.file import CustodyFile
     from meshmoe.state.offers import memory_offer
 
-    class Unrecorded(SwitchDriver):
-        """Leaves the node's history as it is."""
-
-        async def save(self, **_: object) -> None:
-            await trio.lowlevel.checkpoint()
-
-        async def remember(self, *_: object, **__: object) -> None:
-            await trio.lowlevel.checkpoint()
-
     def refuse_long_hashing(_what: str, done_bytes: int, total_bytes: int) -> None:
         if total_bytes - done_bytes > _HASHED_BYTES_MAX:
             raise _NotHashedError
 
     async def load() -> None:
         last = CustodyFile(settings.state_dir).state
-        arrival = Arrival(settings, Unrecorded(settings), last_run)
+        switcher = SwitchDriver(settings)
+        switcher.files.is_recorded = False
+        arrival = Arrival(settings, switcher, last_run)
         await arrival.open_first_model(
             last.model_digest if last is not None else None,
             refuse_long_hashing,

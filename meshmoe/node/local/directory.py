@@ -180,7 +180,7 @@ class ModelDirectory:
 
     @property
     def _history(self) -> ModelHistory:
-        return ModelHistory() if self._switcher is None else self._switcher.history
+        return ModelHistory() if self._switcher is None else self._switcher.files.history
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""

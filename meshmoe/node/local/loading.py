@@ -267,7 +267,7 @@ class _LoneLoader:
 
 
 def _load_on_any_device(settings: NodeSettings, source: ModelSource) -> LoadedModel:
-    """Load a trunk for the GPU of ``--device``, or else for the CPU. That option binds only the shared model. Blocks."""
+    """Load a trunk for the GPU of ``--device``, or else for the CPU: only a shared model must obey that. Blocks."""
     try:
         model = load_for_node(settings, source, has_all_experts=True)
     except GpuError as error:

@@ -222,7 +222,7 @@ class ModelRegistry(ModelSelector):
         key = selection.shared
         async with AsyncExitStack() as stack:
             if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
-                source = await stack.enter_async_context(self._switcher.open_shared(key.digest))
+                source = await stack.enter_async_context(self._switcher.files.open_shared(key.digest))
             if source is None:
                 node = self._node.settings.node
                 raise NotReadyError(f"node {node} has no files of {selection.name} yet: try again")

@@ -1,5 +1,7 @@
 """Carries out model switches on a node. `meshmoe.mesh.switching` has the protocol.
 
+`commands` asks for a switch, `driver` takes part in it, and `files` knows what the node has of each model.
+
 The stages, which the command and the status show:
 
 - ``checking``: The node computes the model's digests and tries to load it, or reads its headers on the hub.
@@ -22,6 +24,5 @@ Limits:
 
 - A node needs disk space for its share of both models.
 - The memory check is an estimate. What it misses ends in a revert.
-- A node's request counters start again at zero.
 - A model may have at most 40,000 experts.
 """

@@ -67,7 +67,7 @@ class HandOver:
     async def give(self, deadline_s: float) -> AsyncIterator[LeaveProgress]:
         """Hand over every waiting model, and yield the progress. Ends early at a deadline, or if no peer takes more."""
         for model in self._switcher.ledger.waiting_models:
-            async with self._switcher.open_shared(model.digest) as source:
+            async with self._switcher.files.open_shared(model.digest) as source:
                 if source is None:
                     continue
                 self._server.offer(model.digest, source.source)
@@ -144,7 +144,7 @@ class HandOver:
     async def _fetch(self, peer: NodeId, model: ModelRef, numbers: Sequence[int]) -> None:
         network = self._network
         client = network.client_for(model.digest)
-        async with self._switcher.open_shared(model.digest) as opened:
+        async with self._switcher.files.open_shared(model.digest) as opened:
             with ExitStack() as stack:
                 source = opened
                 if source is None:

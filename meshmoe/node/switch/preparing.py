@@ -53,7 +53,6 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import from_any_peer
 from meshmoe.node.switch.downloading import Downloader, disk_space_for
-from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.fetching import fetch_model
 from meshmoe.sharing.weights.unit_server import UnitServer
@@ -176,22 +175,8 @@ def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
     return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode(), outcome)
 
 
-def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None) -> int:
-    """Estimate how much of a model's experts this node can hold once it has dropped the current model.
-
-    Raises:
-        CapacityError: The node could not take part in serving the model.
-    """
-    if worker is None:
-        return holdable_bytes(idle_offer(settings), model.needs)
-    return _capacity(model, worker.memory_offer(settings), worker.placement.peers)
-
-
-def _offer_of(settings: NodeSettings, worker: Worker | None) -> MemoryOffer:
-    return idle_offer(settings) if worker is None else worker.memory_offer(settings)
-
-
 def _capacity(model: ModelRef, offer: MemoryOffer, peers: Peers) -> int:
+    """Estimate how much of a model's experts a node can hold. Raises `CapacityError` if it cannot take part."""
     loads = (view.load for view in peers.serving().values())
     offers = [load.offer for load in loads if load is not None and load.offer is not None]
     return holdable_bytes(offer, model.needs, offers)
@@ -244,27 +229,22 @@ class Preparer:
         self._share = () if self._switch.is_turn else share
         self._may_fetch.set()
 
-    async def run(
-        self, candidate: Candidate | None, worker: Worker | None, *, in_service: bool, offer: MemoryOffer | None = None
-    ) -> None:
+    async def run(self, candidate: Candidate | None, offer: MemoryOffer | None, *, in_service: bool) -> None:
         """Prepare, and then keep the weights available to peers until cancelled.
 
         Args:
             candidate: What this node already has of the model.
-            worker: The current model, whose memory will be free.
+            offer: The memory that this node would have for it; None for the RAM that is free now.
             in_service: Whether the proposed model is the current one, whose store only custody may write to.
-            offer: The memory that this node would have for the model. By default, ``worker`` decides that.
         """
         store = await trio.to_thread.run_sync(store_for, self._settings.state_dir, self._switch.model.digest)
         staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, self._switch.model.origin)
         is_new = not self._switch.is_download and not await trio.to_thread.run_sync(_any_exists, store, staging)
         try:
-            if offer is None:
-                capacity_bytes = capacity_for(self._switch.model, self._settings, worker)
-            else:
-                capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
+            offer = offer or idle_offer(self._settings)
+            capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
             if not (in_service or self._switch.forced or self._switch.is_turn):
-                self._require_context(offer or _offer_of(self._settings, worker))
+                self._require_context(offer)
             disk_bytes = None
             if self._switch.model.origin and not (in_service or (candidate and candidate.source.store is None)):
                 disk_bytes = await trio.to_thread.run_sync(disk_space_for, self._switch.model, self._settings.state_dir)

@@ -61,7 +61,7 @@ class WaitingModels:
 
     def _survey(self, ref: ModelRef) -> WaitingModel:
         """Find a model's files by their names, without verifying them. Blocks."""
-        known = self._switcher.history.of_digest(ref.digest)
+        known = self._switcher.files.history.of_digest(ref.digest)
         path = Path(known.path) if known is not None and known.has_files() else None
         if ref.name == bundled_model_dir().name or (path is not None and not is_store(path)):
             return WaitingModel(ref.digest, True, pack_bitmap(range(ref.experts)))

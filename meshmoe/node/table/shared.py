@@ -20,6 +20,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival, LastRun
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import Meters
+from meshmoe.node.switch.commands import SwitchCommands
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import TableDriver
@@ -59,6 +60,7 @@ class SharedDriver:
     Attributes:
         table: The node's models.
         switcher: Takes part in switching the mesh's model.
+        commands: Asks for such switches.
         arrival: Chooses the current model, and finds the mesh.
         network: The node's connections; None until it listens.
         source: The files of the mesh's model; None until the node has the trunk.
@@ -76,6 +78,7 @@ class SharedDriver:
         self.table = TableDriver.of(settings)
         self.table.mesh = self
         self.switcher = SwitchDriver(settings, self)
+        self.commands = SwitchCommands(settings, self.switcher, self)
         self.arrival = Arrival(settings, self.switcher, last_run)
         self.network: Network | None = None
         self.source: ModelSource | None = None
@@ -224,7 +227,7 @@ class SharedDriver:
             async for model in self._turns:
                 failure = None
                 try:
-                    await self.switcher.take_turn(model.digest)
+                    await self.commands.take_turn(model.digest)
                 except MeshmoeError as error:
                     failure = error.with_traceback(None)
                 self.table.feed(events.TurnEnded(model, failure))

@@ -245,8 +245,8 @@ class User:
             switcher = SwitchDriver(node)
             arrival = Arrival(node, switcher)
             await arrival.open_first_model(last, lambda *_: None, is_member=True, has_company=has_company)
-            await switcher.remember(arrival.own)
-            await switcher.save()
+            await switcher.files.remember(arrival.own)
+            await switcher.files.save()
             return arrival.own
 
         state_dir(name).mkdir(parents=True, exist_ok=True)

@@ -206,7 +206,7 @@ async def test_a_stream_with_a_grammar_and_penalties_outlasts_a_switch_of_the_me
         expected = await home.ask(**shape)
         async with home.interrupted(**shape) as answers:
             before = home.desk.shared.changes
-            await home.attic.switcher.use(tiny(seed=3))
+            await home.attic.shared.commands.use(tiny(seed=3))
             await until(lambda: home.desk.shared.changes != before)
         assert answers == [expected]
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshmoe.core.errors import JoinError
 from meshmoe.core.files import model_path
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.files.ollama import ollama_models
 from meshmoe.node.arrival import Arrival
 from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
@@ -244,7 +244,7 @@ async def test_a_preset_runs_where_its_waiting_source_does(tiny, tmp_path, monke
         await client.post("/api/create", json={"model": "mine", "from": "acme/base", "system": "You are a pirate."})
         expected = await chatted(client, "mine")
         for model in (base, tiny(seed=1)):
-            await node.switcher.use(model)
+            await node.shared.commands.use(model)
         if not fits_alone:
             monkeypatch.setattr(node.memory, "offer", lambda: MemoryOffer(free_bytes=0))
         await node.models.refresh()

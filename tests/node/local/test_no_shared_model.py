@@ -87,7 +87,7 @@ async def test_the_last_shared_model_of_a_lone_node_becomes_its_default_or_may_b
         assert tokens_of(await complete(await client_of(node, mesh), "default")) == expected
         assert node.phase == "idle"
 
-        await node.switcher.use(path)
+        await node.shared.commands.use(path)
         await mesh.remove(node)
         node = await mesh.add("a", None, 1.0, no_model=True)
         assert (node.phase, node.shared.model_name) == ("serving", "before")
@@ -131,11 +131,11 @@ async def test_a_mesh_without_a_model_forwards_restarts_and_then_shares_one(tiny
         with monkeypatch.context() as patch:
             patch.setattr(attachment, "load_for_node", lambda *_: 1 / 0)
             with pytest.raises(MeshmoeError, match="cannot share"):
-                await a.switcher.use(small)
+                await a.shared.commands.use(small)
             await until(lambda: all(node.phase == "idle" and len(node.network.peers.serving()) for node in (a, b)))
         assert tokens_of(await complete(client, "small")) == tokens_of(answer)
 
-        await a.switcher.use(small)
+        await a.shared.commands.use(small)
         await until(lambda: b.worker is not None and b.status().serving.ready)
         assert tokens_of(await complete(client, "default")) == tokens_of(answer)
 

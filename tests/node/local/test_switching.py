@@ -24,7 +24,7 @@ async def test_names_keep_their_models_when_the_mesh_switches_to_a_local_one(tin
         refused = await client.post("/mesh/model", json={"name": "Org/Small"})
         assert (refused.status_code, "Org/Small is on a: run" in refused.text) == (409, True)
 
-        await a.switcher.use(paths[1])
+        await a.shared.commands.use(paths[1])
         await until(lambda: b.shared.model_name == a.shared.model_name == "Org-Second" and b.status().serving.ready)
         await until(lambda: [model.name for model in b.models.status()] == ["Org/First", "Org/Small"])
         assert [tokens_of(await complete(client, name)) for name in names] == before

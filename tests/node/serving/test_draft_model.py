@@ -41,7 +41,7 @@ def test_a_switch_turns_it_off_and_a_switch_back_on(tmp_path):
     small = install(model, tmp_path / "models", "Org/small")
 
     async def switch(node, path):
-        await node.switcher.use(path)
+        await node.shared.commands.use(path)
         await until(lambda: node.status().serving.ready and node.status().model.name == path.name)
 
     async def main():

@@ -205,10 +205,10 @@ async def test_a_switch_to_a_model_that_cannot_have_the_context_is_refused(tiny,
         client = await client_of(node, mesh)
         worker = node.worker
         with pytest.raises(CapacityError, match=r"but --context asks for 500: lower --context, or omit --kv-cache"):
-            await node.switcher.use(EDGE_12M)
+            await node.shared.commands.use(EDGE_12M)
         assert node.worker is worker
         assert (await complete(client, tiny().name)).status_code == 200
-        assert await node.switcher.use(tiny("qwen3_next")) == ("qwen3_next", True)
+        assert await node.shared.commands.use(tiny("qwen3_next")) == ("qwen3_next", True)
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

@@ -116,7 +116,7 @@ def test_four_nodes_with_small_disks_share_a_model_and_lose_any_one(tmp_path, mo
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
             nodes = await start(mesh, "abcd", 0.37)
-            assert await nodes[0].switcher.use(REPO) == (NAME, True)
+            assert await nodes[0].shared.commands.use(REPO) == (NAME, True)
             await all_serve(nodes, model)
             assert {node.model_source.manifest for node in nodes} == {whole.manifest()}
             assert {node.model_source.origin for node in nodes} == {f"{REPO}@{COMMIT}"}
@@ -138,7 +138,7 @@ def test_disks_that_are_too_small_are_refused_before_the_download(tmp_path, mode
         async with open_test_mesh(tmp_path) as mesh:
             a, _ = await start(mesh, "ab", 1.0)
             with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: the nodes' disks lack \d.* free some"):
-                await a.switcher.use(REPO)
+                await a.shared.commands.use(REPO)
 
     trio.run(main)
     assert hub.sent_bytes < 100_000
@@ -159,7 +159,7 @@ def test_the_others_take_the_part_of_a_node_that_stops(tmp_path, model, hub, mon
         async with open_test_mesh(tmp_path) as mesh:
             a, b, c = await start(mesh, "abc", 0.6)
             token.append(c)
-            await b.switcher.use(REPO)
+            await b.shared.commands.use(REPO)
             assert c.is_stopping
             await all_serve([a, b], model)
 
@@ -186,12 +186,12 @@ def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model
         async with open_test_mesh(tmp_path) as mesh:
             nodes = await start(mesh, "ab", 0.6)
             with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: on ., the hub is down"):
-                await nodes[0].switcher.use(REPO)
+                await nodes[0].shared.commands.use(REPO)
             is_down = False
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(nodes[0].switcher.use, REPO)
-                await until(lambda: (one := nodes[1].switcher.status().progress) is not None and one.done_bytes)
-                status = nodes[1].switcher.status()
+                nursery.start_soon(nodes[0].shared.commands.use, REPO)
+                await until(lambda: (one := nodes[1].shared.commands.status().progress) is not None and one.done_bytes)
+                status = nodes[1].shared.commands.status()
                 assert status.is_download
                 assert status.progress.slowest in ("a", "b")
                 may_read.set()
@@ -215,7 +215,7 @@ def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypat
         async with open_test_mesh(tmp_path) as mesh:
             a, _ = await start(mesh, "ab", 0.6)
             with pytest.raises(MeshmoeError, match="the hub sends other weights than b has got"):
-                await a.switcher.use(REPO)
+                await a.shared.commands.use(REPO)
 
     trio.run(main)
 
@@ -225,7 +225,7 @@ def test_a_sleeping_model_wakes_to_download_what_a_lost_node_had(tmp_path, model
         async with open_test_mesh(tmp_path) as mesh:
             nodes = await start(mesh, "abc", 0.55, keep_alive_s=2.0)
             a, b, c = nodes
-            await b.switcher.use(REPO, may_sleep=True)
+            await b.shared.commands.use(REPO, may_sleep=True)
             await until(lambda: all(node.shared.is_closed for node in nodes))
             asked = len(hub.asked)
             await mesh.remove(a)
@@ -243,14 +243,14 @@ def test_any_node_can_cancel_a_download(tmp_path, model, hub) -> None:
 
     async def cancel(node: Node) -> None:
         await until(lambda: node.switcher.ledger.preparing)
-        assert node.switcher.cancel_download("org/other") == ""
-        assert node.switcher.cancel_download(REPO) == NAME
+        assert node.shared.commands.cancel_download("org/other") == ""
+        assert node.shared.commands.cancel_download(REPO) == NAME
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
             a, b = await start(mesh, "ab", 0.6)
             mesh.nursery.start_soon(cancel, b)
             with pytest.raises(MeshmoeError, match="it was cancelled on b"):
-                await a.switcher.use(REPO)
+                await a.shared.commands.use(REPO)
 
     trio.run(main)

@@ -28,12 +28,13 @@ from meshmoe.core.token import parse_peer
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.history import HISTORY_FILE
+from meshmoe.memory.division import holdable_bytes
 from meshmoe.mesh.switching.machine import DEFAULT
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.node import attachment
 from meshmoe.node.node import Node
-from meshmoe.node.switch import driver
-from meshmoe.node.switch.preparing import capacity_for
+from meshmoe.node.switch import commands, driver
+from meshmoe.state.offers import idle_offer
 from meshmoe.state.settings import NodeSettings
 from tests.node.support import (
     GREEDY,
@@ -94,9 +95,9 @@ async def refusal(node: Node) -> str:
 def test_memory_that_is_reserved_for_local_models_does_not_count_for_the_new_model(tmp_path: Path) -> None:
     model = ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1)
     plain = NodeSettings(node="a", state_dir=tmp_path, cache_dir=tmp_path, socket_path=tmp_path / "s")
-    assert capacity_for(model, plain, None) == 1
+    assert holdable_bytes(idle_offer(plain), model.needs) == 1
     with pytest.raises(CapacityError):
-        capacity_for(model, dataclasses.replace(plain, local_memory_bytes=1 << 50), None)
+        holdable_bytes(idle_offer(dataclasses.replace(plain, local_memory_bytes=1 << 50)), model.needs)
 
 
 def test_a_node_reports_no_more_context_than_its_kv_cache_holds(tmp_path: Path, models: dict[str, Path]) -> None:
@@ -126,7 +127,7 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
             request = GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)
             async with trio.open_nursery() as nursery, a.models.use(await a.models.select(None)) as running:
                 first = await written(running, PROMPT, GREEDY)
-                nursery.start_soon(b.switcher.use, models["m2"])
+                nursery.start_soon(b.shared.commands.use, models["m2"])
                 await until(
                     lambda: (
                         b.status().switch
@@ -151,7 +152,7 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
                     gc.collect()
             await until(lambda: a.status().switch.stage == "held")
             assert (b.security.key, a.join_token()) == (key, token)
-            assert await a.switcher.use(models["m2"]) == ("m2", False)
+            assert await a.shared.commands.use(models["m2"]) == ("m2", False)
 
     trio.run(main)
 
@@ -173,7 +174,7 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
             c = await mesh.add("c", None, 0.5, insecure=insecure)
             await mesh.settle()
             await mesh.remove(b)
-            await a.switcher.use(models["m3"])
+            await a.shared.commands.use(models["m3"])
             for _ in range(2):  # first it learns of the switch from its peers, and then from its own disk
                 caplog.clear()
                 b = await mesh.add("b", models["m1"], 0.5, insecure=insecure)
@@ -186,8 +187,8 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
             newcomer = make_node(settings(tmp_path, "d", models["m1"], 0.5, peers=peers, insecure=insecure))
             assert "this mesh serves m3" in await refusal(newcomer)
 
-            first = next(known.ref for known in c.switcher.history.models if known.ref.name.lower() == "m1")
-            await c.switcher.use(first)  # c has only a part of it, and no files
+            first = next(known.ref for known in c.switcher.files.history.models if known.ref.name.lower() == "m1")
+            await c.shared.commands.use(first)  # c has only a part of it, and no files
             await all_serve([a, c], models["m1"])
 
     caplog.set_level(logging.INFO)
@@ -200,7 +201,7 @@ def test_concurrent_switches_end_on_one_model(tmp_path: Path, models: dict[str, 
 
     async def use(node: Node, name: str) -> None:
         try:
-            outcomes[name] = await node.switcher.use(models[name])
+            outcomes[name] = await node.shared.commands.use(models[name])
         except MeshmoeError as error:
             outcomes[name] = str(error)
 
@@ -222,7 +223,8 @@ def test_concurrent_switches_end_on_one_model(tmp_path: Path, models: dict[str, 
 def test_a_failed_switch_leaves_the_old_model_serving(
     tmp_path: Path, models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "DEFAULT", dataclasses.replace(DEFAULT, refuse_s=1.0, revert_s=3.0))
+    for module in (commands, driver):
+        monkeypatch.setattr(module, "DEFAULT", dataclasses.replace(DEFAULT, refuse_s=1.0, revert_s=3.0))
     damaged = Path(shutil.copytree(models["m2"], tmp_path / "damaged"))
     (damaged / "tokenizer.json").write_text("{")
     old, new = (
@@ -246,22 +248,22 @@ def test_a_failed_switch_leaves_the_old_model_serving(
             await mesh.settle()
             changes = a.shared.changes, b.shared.changes
             with pytest.raises(CheckpointError, match="tokenizer"):
-                await a.switcher.use(damaged)
+                await a.shared.commands.use(damaged)
             assert a.status().switch is None
             with pytest.raises(CapacityError, match=r"keeps old and does not switch to m1: it needs .* of capacity"):
-                await a.switcher.use(large)
+                await a.shared.commands.use(large)
             assert (a.shared.changes, b.shared.changes) == changes
             assert len(list((tmp_path / "b" / "models").iterdir())) == 1, "nothing was copied"
 
             with pytest.raises(CapacityError, match=r"returns to old, because m1 could not be loaded"):
-                await a.switcher.use(large, forced=True)
+                await a.shared.commands.use(large, forced=True)
             await all_serve([a, b], old)
 
             monkeypatch.setattr(attachment, "load_for_node", load_but_not_next)
             with pytest.raises(
                 MeshmoeError, match=r"returns to old, because next could not be loaded: on b, MemoryError"
             ):
-                await a.switcher.use(new)
+                await a.shared.commands.use(new)
             await all_serve([a, b], old)
 
     trio.run(main)
@@ -281,7 +283,7 @@ def test_a_request_that_outlasts_the_drain_gets_a_retryable_error(
             async with trio.open_nursery() as nursery:
                 with pytest.raises(NotReadyError, match="switching its model"), trio.fail_after(READY_TIMEOUT_S):
                     async with generating(a, request):
-                        nursery.start_soon(a.switcher.use, models["m2"])
+                        nursery.start_soon(a.shared.commands.use, models["m2"])
                         await trio.sleep_forever()  # a client that has stopped reading
             await all_serve([a], models["m2"])
 
@@ -294,7 +296,7 @@ def test_a_ledger_does_not_follow_a_node_into_another_mesh(tmp_path: Path, model
         async with open_test_mesh(tmp_path) as mesh:
             a = await mesh.add("a", models["m1"], 1.0)
             b = await mesh.add("b", models["m1"], 1.0, peers=())
-            await b.switcher.use(models["m2"])
+            await b.shared.commands.use(models["m2"])
             await mesh.remove(b)
             for peers in ((parse_peer(a.join_token()),), ()):
                 b = await mesh.add("b", None, 1.0, peers=peers)

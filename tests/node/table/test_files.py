@@ -180,7 +180,7 @@ async def test_a_shared_model_holds_no_weights_while_it_sleeps_and_nothing_after
         await until(lambda: a.phase == b.phase == "asleep")
         assert held(day, tmp_path / "cache", store / "experts") == []
 
-        await a.switcher.use(night)
+        await a.shared.commands.use(night)
         tokens_of(await complete(client, "night"))
         assert (await client.post("/api/show", json={"model": "day"})).status_code == 200
         await until(lambda: not a.switcher.ledger.loading and not b.switcher.ledger.loading)

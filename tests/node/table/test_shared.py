@@ -189,7 +189,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
         assert tokens_of(await complete(client, "default")) == expected
 
         await all_asleep(node)
-        await node.switcher.use(tiny())
+        await node.shared.commands.use(tiny())
         assert (node.models.table.machine.shared.may_sleep, node.phase) == (False, "serving")
 
 

@@ -26,7 +26,7 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         here = await client_of(a, mesh)
         there = await client_of(b, mesh)
         expected = {"day": tokens_of(await complete(there, "day"))}
-        await a.switcher.use(night)
+        await a.shared.commands.use(night)
         await until(lambda: b.shared.model_name == "night" and b.worker is not None)
         await mesh.settle()
         expected["night"] = expected["default"] = tokens_of(await complete(there, "default"))
@@ -71,7 +71,7 @@ async def test_the_status_and_a_departure_cover_a_model_that_waits_for_its_turn(
     async with open_test_mesh(tmp_path) as mesh:
         a = await mesh.add("a", day, 1.0)
         expected = tokens_of(await complete(await client_of(a, mesh), "day"))
-        await a.switcher.use(night)
+        await a.shared.commands.use(night)
         b = await mesh.add("b", night, 1.0)
         await mesh.settle()
         await until(lambda: [peer.turn_needs for peer in b.status().peers] == [{}, {"day": "files"}])
