@@ -48,15 +48,13 @@ def announce(
     state: State,
     source: ModelSource | None,
     worker: Worker | None,
-    api: ApiAccess | None = None,
-    offer: MemoryOffer | None = None,
+    api: ApiAccess | None,
+    offer: MemoryOffer | None,
 ) -> None:
     """Publish the node's current state. Gossip sends only the entries that have changed.
 
-    ``offer`` is the memory that the node would have for another model, which by default the worker decides.
+    ``offer`` is the memory that the node would have for another model, if that is known.
     """
-    if offer is None and worker is not None and worker.settings is not None:
-        offer = worker.memory_offer(worker.settings)
     offer = None if offer is None else _steady_offer(network, offer)
     times, gpu = (None, None) if worker is None else (worker.rates.times, worker.engine.backend.gpu)
     if worker is not None:
@@ -92,7 +90,7 @@ def announce(
         bus_bytes_per_s=round(1 / worker.rates.gpu_prefill.bus_byte_s) if worker is not None else 0,
         mtp_reads_prompts=worker is not None and worker.mtp_reads_prompts,
         kv_blocks_bytes=worker.kv_blocks_bytes if worker is not None else 0,
-        memory=worker.memory.offer if worker is not None and worker.memory is not None else None,
+        memory=worker.memory.offer if worker is not None else None,
         gpu_miss_percent=worker.rates.gpu_misses.miss_percent if worker is not None else 100,
         cpu_kind=worker.rates.cpu_kind if worker is not None else "",
     )

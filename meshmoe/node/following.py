@@ -21,7 +21,6 @@ from meshmoe.node.arrival import TryAgainError
 from meshmoe.node.attachment import Attachment, Host
 from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, keep_reconnecting
-from meshmoe.node.serving.requests import Meters
 from meshmoe.sharing.weights.unit_server import UnitServer
 
 logger = logging.getLogger(__name__)
@@ -134,11 +133,8 @@ class Follower:
             shared.ready = trio.Event()
         await shared.detach()
         kept = self._kept_model()
-        if kept is None:
-            if shared.source is not None:
-                switcher.files.set_aside(shared.source)
-            if switcher.ledger.decided is None or not switcher.ledger.decided.is_turn:
-                shared.meters = Meters()
+        if kept is None and shared.source is not None:
+            switcher.files.set_aside(shared.source)
         self._server.share(None, None)
         shared.source = None
         shared.arrival = shared.arrival.after(self._network, is_connected=is_connected)

@@ -54,8 +54,8 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.local.usage import last_run
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.served_model import leaving_error
+from meshmoe.node.serving.history import History, HistorySample
 from meshmoe.node.serving.key_usage import UsageBook
-from meshmoe.node.serving.requests import History, HistorySample, Meters
 from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
@@ -132,7 +132,7 @@ class Node:
             self.is_open.set()
         self.shared = SharedDriver(settings, last_run)
         self.switcher = self.shared.switcher
-        self.models = ModelRegistry(mesh=self.shared, host=self, switcher=self.switcher, shared=self.shared)
+        self.models = ModelRegistry(mesh=self.shared, host=self, shared=self.shared)
         assert self.models.memory is not None
         self.memory = self.models.memory
         self.switcher.offer = self.memory.offer
@@ -216,7 +216,7 @@ class Node:
             nursery.start_soon(self.usage.run)
             nursery.start_soon(self.deleted_chats.run)
             nursery.start_soon(self.shared.run)
-            nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
+            nursery.start_soon(self._history.run, lambda: [self.usage.shared_models, *self.usage.local_models.values()])
             while not self._stop.is_set():
                 await self._take_part(rng)
             self.switcher.files.close()
@@ -408,10 +408,6 @@ class Node:
         if admission is None or admission.security.member_list is None:
             raise NotReadyError(f"node {self.settings.node} is {self.phase}: try again in a moment")
         return admission
-
-    def meters(self) -> Meters:
-        """Return the cumulative statistics of this node's requests since it started."""
-        return self.shared.meters
 
     def history(self) -> Sequence[HistorySample]:
         """Return the recent throughput samples, oldest first."""

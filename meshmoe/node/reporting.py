@@ -320,8 +320,8 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             requests=list(map(_request_routes, worker.engine.recent_routes)),
         ),
         kv_cache=None if worker.kv is None else worker.kv.status(),
-        memory=None if worker.memory is None else worker.memory.status(),
-        groups=None if worker.groups is None else worker.groups.status(),
+        memory=worker.memory.status(),
+        groups=worker.groups.status(),
         gpu_warning=worker.engine.backend.gpu_warning,
         gpu=None
         if gpu is None

@@ -91,7 +91,7 @@ def status_of(node: _Node) -> NodeStatus:
     for model in status.shared_models:
         model.unloaded_because = str(shared.table.unloaded.get(SharedModel(model.digest, model.name), ""))
     status.usage = node.usage.of_mesh(network)
-    status.serving.latency = node.usage.shared_models.latency()
+    node.usage.shared_models.fill_in(status.serving)
     status.usage_since_s = node.usage.since_s
     status.chats = sum(node.usage.count_chats().values())
     status.slowdowns = find_slowdowns(status)

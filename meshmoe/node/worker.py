@@ -112,20 +112,20 @@ class Worker:
     routes: PipelineRoutes | None
     relay_links: RelayLinks | None
     maps_experts: bool
+    kv: KvSharing | None
+    groups: GroupDriver
+    spares: SpareExperts | None
+    hub: HubFallback
+    cpu: CpuContention
+    rechecks: FileChecks
+    disk: DiskWatch | None
+    settings: NodeSettings
+    speeds: SpeedSource
+    memory: MemoryDriver
+    gpu_room: GpuRoom | None
+    context: ContextDriver
     warm: bool = False
-    kv: KvSharing | None = None
     mtp_digest: str | None = None
-    groups: GroupDriver | None = None
-    spares: SpareExperts | None = None
-    hub: HubFallback | None = None
-    cpu: CpuContention = field(default_factory=CpuContention)
-    rechecks: FileChecks | None = None
-    settings: NodeSettings | None = None
-    disk: DiskWatch | None = None
-    speeds: SpeedSource = field(default_factory=SpeedSource)
-    memory: MemoryDriver | None = None
-    gpu_room: GpuRoom | None = None
-    context: ContextDriver | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
@@ -175,7 +175,7 @@ class Worker:
     @property
     def moves_kv(self) -> bool:
         """Whether this node both offers and receives KV blocks."""
-        return self.kv is not None and (self.settings is None or self.settings.kv_sharing == "on")
+        return self.kv is not None and self.settings.kv_sharing == "on"
 
     def _doubts_disk(self) -> bool:
         return self.routes is not None and self.routes.is_disk_in_doubt
@@ -204,7 +204,7 @@ class Worker:
 
     def problem(self) -> MeshmoeError | None:
         """See `Readiness.problem` and `MemoryDriver.context_problem`."""
-        return self.readiness.problem() or (None if self.memory is None else self.memory.context_problem())
+        return self.readiness.problem() or self.memory.context_problem()
 
     def request_problem(self) -> MeshmoeError | None:
         """Return why the engine cannot serve a request now, or None if it can."""
@@ -223,11 +223,11 @@ class Worker:
         saved_bytes = self.placement.model.total_bytes * (100 - self.compact_percent) // 100
         return max(0, self.custody.machine.missing_bytes - saved_bytes)
 
-    def memory_offer(self, settings: NodeSettings) -> MemoryOffer:
+    def memory_offer(self) -> MemoryOffer:
         """Return the memory that this node would have for another model, once it has dropped this one."""
         free_bytes = free_share_bytes(self.placement.peers) + self.serving.account.usage().taken_bytes
         room = None if self.engine.backend.gpu is None else self.gpu_room
-        return next_offer(settings, self.model, free_bytes, room)
+        return next_offer(self.settings, self.model, free_bytes, room)
 
     @property
     def compact_percent(self) -> int:

@@ -21,8 +21,8 @@ from meshmoe.engine.generation import (
     TokenLogprob,
 )
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.serving.history import HistorySample
 from meshmoe.node.serving.key_usage import UsageBook
-from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.status.schema import (
     CoverageStatus,
     CustodyStatus,
@@ -82,7 +82,6 @@ class ScriptedService:
         self.leave_error: Exception | None = None
         self.chat_template: str | None = None
         self.sampling: dict[str, float] = {}
-        self.measured = Meters()
         self.usage = UsageBook()
         self.samples: list[HistorySample] = []
         self.statuses = 0
@@ -134,9 +133,6 @@ class ScriptedService:
         self.left = True
         if self.on_left is not None:
             self.on_left()
-
-    def meters(self) -> Meters:
-        return self.measured
 
     def history(self) -> list[HistorySample]:
         return self.samples

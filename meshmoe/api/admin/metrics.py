@@ -25,7 +25,6 @@ from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.metering import BUCKETS_S, LatencyMeter, ModelUsage
-from meshmoe.node.serving.requests import Meters
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.status.schema import NodeStatus
 from meshmoe.status.usage import KeyUsageStatus
@@ -36,7 +35,7 @@ async def metrics(request: Request) -> Response:
     feed: StatusFeed = request.app.state.feed
     usage: UsageBook = request.app.state.usage
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters(), usage.shared_models))
+    registry.register(_NodeCollector(await feed.next_status(), usage.shared_models))
     registry.register(_KeyCollector(usage.of_node()))
     if registry_of(request).host is not None:
         registry.register(_LocalModelCollector(registry_of(request).table, usage.local_models))
@@ -46,10 +45,9 @@ async def metrics(request: Request) -> Response:
 class _NodeCollector(Collector):
     """Collects the metrics for one scrape."""
 
-    def __init__(self, status: NodeStatus, meters: Meters, usage: ModelUsage) -> None:
+    def __init__(self, status: NodeStatus, usage: ModelUsage) -> None:
         self._usage = usage
         self._status = status
-        self._meters = meters
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metric families."""
@@ -73,7 +71,7 @@ class _NodeCollector(Collector):
 
     def _requests(self) -> Iterator[Metric]:
         serving = self._status.serving
-        totals = self._meters.totals
+        totals = self._usage.totals
         usage = self._usage
         yield _counters("meshmoe_requests", "Requests that have ended, by outcome", "outcome", usage.outcomes)
         yield GaugeMetricFamily("meshmoe_requests_active", "Requests that are running", serving.active)
@@ -106,7 +104,7 @@ class _NodeCollector(Collector):
 
     def _experts(self) -> Iterator[Metric]:
         status = self._status
-        totals = self._meters.totals
+        totals = self._usage.totals
         calls = {"local": totals.expert_calls_local, "remote": totals.expert_calls_remote}
         yield _counters("meshmoe_expert_calls", "(token, expert) pairs of this node's requests", "where", calls)
         served = "(token, expert) pairs computed for other nodes"

@@ -77,8 +77,8 @@ from meshmoe.node.leaving import StartCheck
 from meshmoe.node.local.directory import CurrentModel
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
+from meshmoe.node.serving.history import HistorySample
 from meshmoe.node.serving.key_usage import UsageBook
-from meshmoe.node.serving.requests import HistorySample
 from meshmoe.status.schema import NodeStatus
 
 

@@ -119,7 +119,7 @@ class Measured:
     """The answer to `Measure`.
 
     Attributes:
-        free_bytes: The RAM that is free, less what the open local models may still take.
+        free_bytes: The RAM that is free, less what the open local models and the requests' bodies may still take.
         promised_bytes: The part of it that the shared model may still take.
         models: The accounts of the open models.
         is_limited: Whether ``--memory`` limits what is free.

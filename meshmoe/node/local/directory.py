@@ -36,7 +36,6 @@ from meshmoe.node.local.catalog import CatalogEntry, Weights, has_files
 from meshmoe.node.local.listing import Listing
 from meshmoe.node.local.references import References
 from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
-from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
 from meshmoe.state.paths import model_name
@@ -154,14 +153,12 @@ class ModelDirectory:
     Without a ``host`` node, there are no local models. All methods need the trio thread.
     """
 
-    def __init__(
-        self, mesh: CurrentModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
-    ) -> None:
+    def __init__(self, mesh: CurrentModel, host: Host | None, shared: SharedDriver | None) -> None:
         self.mesh = mesh
         self.host = host
         self.references = References()
         """What the names have meant so far."""
-        self._switcher = switcher
+        self._switcher = None if shared is None else shared.switcher
         self._shared = shared
         self._usage = Usage()
         self._saving = trio.Lock()

@@ -22,6 +22,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError, PeerError, WireError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.network.peers import Changes
 from meshmoe.network.transfers.calls import CallTable
 from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.transport.base import Parcel
@@ -80,6 +81,7 @@ class Forwarding:
         self._handler = handler
         self._nursery = nursery
         self._inboxes: dict[tuple[NodeId, int], trio.MemorySendChannel[tuple[int, bytes]]] = {}
+        self._ended = Changes()
         self._scopes: dict[tuple[NodeId, int], trio.CancelScope] = {}
         self._pending: dict[int, NodeId] = {}
         self._closed = False
@@ -175,6 +177,11 @@ class Forwarding:
         """Whether all peers have received the responses to their requests."""
         return not self._scopes
 
+    async def until_idle(self) -> None:
+        """Wait until it `is_idle`."""
+        while not self.is_idle:
+            await self._ended.wait()
+
     def drop_requests_of(self, peer: NodeId) -> None:
         """Cancel the requests of a peer that has died, left or restarted, and so cannot cancel them itself."""
         for (caller, _), scope in self._scopes.items():
@@ -249,6 +256,7 @@ class Forwarding:
             logger.info("a request from %s ended: %s", peer, cause(group))
         finally:
             del self._inboxes[key], self._scopes[key]
+            self._ended.tell()
 
 
 class _Outbox:

@@ -39,7 +39,7 @@ class ModelMemory:
         """Return the memory that the node would have for a shared model if it held no other. None if it is unknown."""
         shared = self._shared
         if shared.worker is not None:
-            offer = shared.worker.memory_offer(self._settings)
+            offer = shared.worker.memory_offer()
         elif self._idle_offer is not None and shared.network is not None:
             free_bytes = free_share_bytes(shared.network.peers)
             offer = msgspec.structs.replace(self._idle_offer, free_bytes=free_bytes)

@@ -31,14 +31,11 @@ from meshmoe.node.local.usage import read_usage
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.node.serving.request_memory import RequestMemory
-from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.runner import Runner
 from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.state.paths import REFERENCES_FILE
 from meshmoe.status.schema import LocalModelStatus
 from meshmoe.transport.messages import Patience, RequestHead
-
-_DRAIN_POLL_S = 0.05
 
 
 class ModelRegistry(ModelSelector):
@@ -53,18 +50,13 @@ class ModelRegistry(ModelSelector):
         changing: Held while a request creates or deletes a model.
     """
 
-    def __init__(
-        self,
-        mesh: CurrentModel,
-        host: Host | None = None,
-        switcher: SwitchDriver | None = None,
-        shared: SharedDriver | None = None,
-    ) -> None:
-        super().__init__(mesh, host, switcher, shared)
+    def __init__(self, mesh: CurrentModel, host: Host | None = None, shared: SharedDriver | None = None) -> None:
+        super().__init__(mesh, host, shared)
         self.accepted = AcceptedRequests()
         self.request_memory = RequestMemory(
             lambda: sum(one.account.usage().promised_bytes for one in self.table.runners.values() if one.model)
         )
+        self.table.request_bytes = self.request_memory.large_bytes
         self.changing = trio.Lock()
         self.table.on_change = self.announce
         self.spreading: Spreading | None = None
@@ -235,8 +227,9 @@ class ModelRegistry(ModelSelector):
     async def drain(self, timeout_s: float) -> None:
         """Wait until the `accepted` requests have been answered, by whichever node, and unload all models."""
         with trio.move_on_after(timeout_s):
-            while self.accepted.tickets or (self.forwarding and not self.forwarding.is_idle):  # noqa: ASYNC110 - once
-                await trio.sleep(_DRAIN_POLL_S)
+            await self.accepted.until_none()
+            if self.forwarding is not None:
+                await self.forwarding.until_idle()
             await self.table.drain()
 
     def _open(self, runner: Runner) -> Any:

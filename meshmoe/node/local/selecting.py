@@ -15,7 +15,6 @@ from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.directory import CurrentModel, Host, ModelDirectory, Selection
 from meshmoe.node.local.memory import ModelMemory
 from meshmoe.node.served_model import switching_error
-from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.node.table.shared import SharedDriver, key_of
 
@@ -28,10 +27,8 @@ class ModelSelector(ModelDirectory):
         memory: Says where a further model would fit; None without ``shared``.
     """
 
-    def __init__(
-        self, mesh: CurrentModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
-    ) -> None:
-        super().__init__(mesh, host, switcher, shared)
+    def __init__(self, mesh: CurrentModel, host: Host | None, shared: SharedDriver | None) -> None:
+        super().__init__(mesh, host, shared)
         self.table = shared.table if shared is not None else TableDriver.of(None if host is None else host.settings)
         self.memory = None if shared is None or host is None else ModelMemory(host.settings, shared)
 

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 
 import trio
 
+from meshmoe.network.peers import Changes
+
 FIRST_PAUSE_S = 15.0
 """How long new requests wait at first for the running ones to end."""
 
@@ -27,6 +29,7 @@ class AcceptedRequests:
     def __init__(self) -> None:
         self.tickets: set[object] = set()
         self.restart = trio.Lock()
+        self._ended = Changes()
         self._resumed: trio.Event | None = None
 
     @contextmanager
@@ -38,6 +41,12 @@ class AcceptedRequests:
             yield
         finally:
             self.tickets.remove(ticket)
+            self._ended.tell()
+
+    async def until_none(self) -> None:
+        """Wait until no request runs or waits."""
+        while self.tickets:
+            await self._ended.wait()
 
     @property
     def is_paused(self) -> bool:

@@ -1,7 +1,7 @@
 """Counts the time and the tokens of requests, for every kind of model and every API.
 
 A `RequestMeter` lasts from a request's arrival to its end. The durations in its response, its key's usage, its model's
-metrics and its line in the log all come from it. The engine adds only how long it has taken itself.
+metrics, the status and its line in the log all come from it. The engine adds only what it has done itself.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from time import perf_counter
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.engine.generation import FinishEvent, GenerationEvent, TokenEvent
+from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 from meshmoe.mesh.gossip.usage import KeyUsage
-from meshmoe.status.schema import LatencyStatus
+from meshmoe.status.schema import LatencyStatus, ServingStatus
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 """Histogram bounds. A decode step of a small model takes 0.4 ms, and a prefill over a slow link can take a minute."""
@@ -59,6 +59,7 @@ class ModelUsage:
     Attributes:
         outcomes: The number of generations, or of requests for vectors, that have finished, failed or been cancelled.
         prompt_tokens, completion_tokens: Their tokens, including those of running ones.
+        totals: The sums of what the engine has reported about the generations that have finished.
         first_token: Time from the arrival of a request to its first token, including the wait for its model.
         between_tokens: Time between two tokens of a request.
     """
@@ -66,14 +67,26 @@ class ModelUsage:
     outcomes: Counter[str] = field(default_factory=lambda: Counter(finished=0, failed=0, cancelled=0))
     prompt_tokens: int = 0
     completion_tokens: int = 0
+    totals: GenerationStats = field(default_factory=GenerationStats)
     first_token: LatencyMeter = field(default_factory=LatencyMeter)
     between_tokens: LatencyMeter = field(default_factory=LatencyMeter)
 
-    def latency(self) -> LatencyStatus:
-        """Return the percentiles of the recent requests."""
+    def add(self, stats: GenerationStats) -> None:
+        """Add a finished generation to the totals."""
+        for name in GenerationStats.__struct_fields__:
+            setattr(self.totals, name, getattr(self.totals, name) + getattr(stats, name))
+
+    def fill_in(self, status: ServingStatus) -> None:
+        """Put the counts, and the percentiles of the recent requests, into a status."""
+        status.finished = self.outcomes["finished"]
+        status.failed = self.outcomes["failed"]
+        status.cancelled = self.outcomes["cancelled"]
+        status.completion_tokens = self.completion_tokens
+        status.cached_tokens = self.totals.shared_tokens
+        status.recomputed_tokens = self.totals.recomputed_tokens
         first_p50, first_p99 = self.first_token.percentiles_ms(0.5, 0.99)
         p50, p99 = self.between_tokens.percentiles_ms(0.5, 0.99)
-        return LatencyStatus(
+        status.latency = LatencyStatus(
             first_token_ms_p50=first_p50, first_token_ms_p99=first_p99, token_ms_p50=p50, token_ms_p99=p99
         )
 
@@ -86,7 +99,7 @@ class RequestMeter:
         has_run: Whether this node has begun to compute for it.
         prompt_tokens, completion_tokens: Its tokens so far.
         load_s: How long it has waited for its model to be loaded, woken or found.
-        queue_s: How long it has waited for its turn, before it reached an engine.
+        queue_s: How long it has waited in a queue, before it reached an engine.
     """
 
     def __init__(self, usage: KeyUsage, waited_s: float = 0.0) -> None:
@@ -106,7 +119,7 @@ class RequestMeter:
         return perf_counter() - self._arrived_s
 
     def end_queuing(self) -> None:
-        """Record that it has waited for its turn until now."""
+        """Record that it has waited in a queue until now."""
         self.queue_s = self.total_s
 
     @contextmanager
@@ -142,6 +155,7 @@ class RequestMeter:
                 event.stats.load_s = self.load_s
                 event.stats.queue_s += self.queue_s
                 event.stats.total_s = self.total_s
+                self.model.add(event.stats)
 
         try:
             yield note

@@ -57,6 +57,10 @@ class RequestMemory:
     def _guaranteed_bytes(self) -> int:
         return int(_GUARANTEED_SHARE * memory().total_bytes)
 
+    def large_bytes(self) -> int:
+        """Return the sum of the leases that had to be granted, which no model may count on."""
+        return sum(lease.size_bytes for lease in self._holders)
+
     @contextmanager
     def lease(self) -> Iterator[RequestLease]:
         """Give a request an empty lease for the duration of the block."""

@@ -1,17 +1,14 @@
-"""Serves this node's own requests: runs them on the engine, and keeps statistics."""
+"""Serves this node's own requests: runs them on the engine, and describes how that performs."""
 
 from __future__ import annotations
 
 import math
-import time
-from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from statistics import fmean
 from time import perf_counter
 
-import msgspec
 import trio
 
 from meshmoe.core.chat_tags import prefix_for_salt
@@ -34,92 +31,6 @@ from meshmoe.routes.stages import RESPONSE_TOKENS
 from meshmoe.sharing.remote.client import Client
 from meshmoe.status.schema import DraftSourceStatus, ServingStatus
 
-
-@dataclass
-class Meters:
-    """What a model's engines have done for a node's own requests since it started.
-
-    Attributes:
-        totals: Sums over the requests that have finished.
-        tokens_written: Tokens generated, including those of running requests.
-    """
-
-    totals: GenerationStats = field(default_factory=GenerationStats)
-    tokens_written: int = 0
-
-    def add(self, stats: GenerationStats) -> None:
-        """Add a finished request to the totals."""
-        for name in GenerationStats.__struct_fields__:
-            setattr(self.totals, name, getattr(self.totals, name) + getattr(stats, name))
-
-
-_SAMPLE_INTERVAL_S = 5.0
-_SAMPLES_MAX = 720
-"""One hour of samples."""
-
-
-class HistorySample(msgspec.Struct, frozen=True, kw_only=True):
-    """Statistics for the interval since the previous sample.
-
-    Attributes:
-        at_s: Unix time at the end of the interval, by the clock as it was at startup, so that it never goes backward.
-        tokens_per_s: Throughput of all requests together.
-        hit_ratio: Fraction of expert calls computed locally, for the requests that finished; None if none did.
-        rounds_per_token: Round trips per decoded token of those requests; None if none finished.
-    """
-
-    at_s: float
-    tokens_per_s: float
-    hit_ratio: float | None = None
-    rounds_per_token: float | None = None
-
-
-class History:
-    """The samples of the last hour, for the requests of all of a node's models."""
-
-    def __init__(self) -> None:
-        self.samples: deque[HistorySample] = deque(maxlen=_SAMPLES_MAX)
-        self._before: list[tuple[Meters, Counter[str]]] = []
-        self._at_s = time.monotonic()
-        self._epoch_s = time.time() - self._at_s
-
-    async def run(self, meters: Callable[[], Sequence[Meters]]) -> None:
-        """Take samples until cancelled. ``meters`` returns those of each model."""
-        while True:
-            await trio.sleep(_SAMPLE_INTERVAL_S)
-            self.sample(meters())
-
-    def sample(self, meters: Sequence[Meters]) -> None:
-        """Take a sample of what some meters have counted since the last one. New ones count from their start."""
-        now_s = time.monotonic()
-        counts = [(one, _counts(one)) for one in meters]
-        added = Counter[str]()
-        for one, now in counts:
-            added += now - next((before for known, before in self._before if known is one), Counter[str]())
-        calls = added["local"] + added["remote"]
-        self.samples.append(
-            HistorySample(
-                at_s=round(self._epoch_s + now_s, 1),
-                tokens_per_s=round(added["written"] / max(now_s - self._at_s, 1e-3), 2),
-                hit_ratio=round(added["local"] / calls, 4) if calls else None,
-                rounds_per_token=round(added["rounds"] / added["decoded"], 3) if added["decoded"] else None,
-            )
-        )
-        self._before = counts
-        self._at_s = now_s
-
-
-def _counts(meters: Meters) -> Counter[str]:
-    totals = meters.totals
-    return Counter(
-        written=meters.tokens_written,
-        local=totals.expert_calls_local,
-        remote=totals.expert_calls_remote,
-        decoded=totals.decode_tokens,
-        rounds=totals.decode_rounds,
-    )
-
-
 _REQUESTS_RECENT = 64
 """Number of recently finished requests from which rates are computed."""
 
@@ -128,7 +39,11 @@ _CALLS_RECENT_S = 10.0
 
 
 class Serving:
-    """Runs requests on the engine, counts them by outcome, and accumulates their statistics."""
+    """Runs requests on one engine. `meshmoe.node.serving.metering` counts them.
+
+    Attributes:
+        recent: The statistics of the requests that have finished last.
+    """
 
     def __init__(self, engine: Engine, vision: VisionService, account: MemoryAccount) -> None:
         """``account`` gets the leases of the engine, the vision encoder and the requests."""
@@ -138,19 +53,13 @@ class Serving:
         self._responses = ResponseLeases(account, engine.model.vocabulary_size)
         track_engine(account, engine)
         vision.use_account(account)
-        self.finished = 0
-        self.failed = 0
-        self.cancelled = 0
-        self.completion_tokens = 0
-        self.meters = Meters()
-        self._recent: deque[GenerationStats] = deque(maxlen=_REQUESTS_RECENT)
+        self.recent: deque[GenerationStats] = deque(maxlen=_REQUESTS_RECENT)
         self.lengths: deque[tuple[int, int]] = deque(maxlen=_REQUESTS_RECENT)
         """The tokens of the recent prompts, without cached prefixes, and of their responses."""
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
         """Run a generation; see `Engine.generate`."""
-        outcome = "cancelled"
         images_s = 0.0
 
         async def encode(images: Sequence[PromptImage]) -> None:
@@ -160,39 +69,25 @@ class Serving:
             await self.vision.read(images, is_transient=request.is_transient or is_of_chat)
             images_s += perf_counter() - began_s if images else 0.0
 
-        try:
-            await encode(await self.vision.unknown(request.images))
-            async with (
-                self._responses.for_request(request) as note_token,
-                self._engine.generate(request, encode) as events,
-            ):
+        await encode(await self.vision.unknown(request.images))
+        async with self._responses.for_request(request) as note_token, self._engine.generate(request, encode) as events:
 
-                async def watched() -> AsyncIterator[GenerationEvent]:
-                    nonlocal outcome
-                    async for event in events:
-                        if isinstance(event, FinishEvent):
-                            outcome = "finished"
-                            event.stats.images_s = images_s
-                            self._recent.append(event.stats)
-                            uncached_tokens = event.stats.prompt_tokens - event.stats.shared_tokens
-                            self.lengths.append((uncached_tokens, event.stats.completion_tokens))
-                            self.completion_tokens += event.stats.completion_tokens
-                            self.meters.add(event.stats)
-                        elif isinstance(event, TokenEvent):
-                            note_token()
-                            self.meters.tokens_written += 1
-                        yield event
+            async def watched() -> AsyncIterator[GenerationEvent]:
+                async for event in events:
+                    if isinstance(event, FinishEvent):
+                        event.stats.images_s = images_s
+                        self.recent.append(event.stats)
+                        uncached_tokens = event.stats.prompt_tokens - event.stats.shared_tokens
+                        self.lengths.append((uncached_tokens, event.stats.completion_tokens))
+                    elif isinstance(event, TokenEvent):
+                        note_token()
+                    yield event
 
-                yield watched()
-        except MeshmoeError:
-            outcome = "failed"
-            raise
-        finally:
-            setattr(self, outcome, getattr(self, outcome) + 1)
+            yield watched()
 
     def status(self, problem: MeshmoeError | None, calls_served: int, client: Client) -> ServingStatus:
-        """Return the current statistics. ``problem`` is why the node cannot serve, if any."""
-        recent = list(self._recent)
+        """Return the current rates, without the counts. ``problem`` is why the node cannot serve, if any."""
+        recent = list(self.recent)
         calls = sum(s.expert_calls_local + s.expert_calls_remote for s in recent)
         decoded = sum(s.decode_tokens for s in recent)
         drafted = sum(s.drafted_tokens for s in recent)
@@ -200,7 +95,6 @@ class Serving:
         decode_s = sum(s.decode_s for s in recent)
         busy_s = decode_s + sum(s.prefill_s for s in recent)
         stats = self._engine.stats()
-        totals = self.meters.totals
         relay = self._engine.backend.relay
         times = client.latency.since(trio.current_time() - _CALLS_RECENT_S)
         return ServingStatus(
@@ -208,12 +102,6 @@ class Serving:
             reason=str(problem or ""),
             active=stats.active,
             queued=stats.queued,
-            finished=self.finished,
-            failed=self.failed,
-            cancelled=self.cancelled,
-            completion_tokens=self.completion_tokens,
-            cached_tokens=totals.shared_tokens,
-            recomputed_tokens=totals.recomputed_tokens,
             tokens_per_s=sum(s.completion_tokens for s in recent) / busy_s if busy_s > 0 else 0.0,
             decode_tokens_per_s=decoded / decode_s if decode_s > 0 else 0.0,
             hit_ratio=sum(s.expert_calls_local for s in recent) / calls if calls else None,

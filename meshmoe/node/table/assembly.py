@@ -67,7 +67,6 @@ async def open_generator(runner: Runner, loader: Loader) -> AsyncIterator[Served
         vision = await trio.to_thread.run_sync(plan.vision, loader.fetch_encoder)
         stack.push_async_callback(vision.close)
         serving = Serving(engine, vision, runner.account)
-        serving.meters = runner.meters
         model = ServedModel(runner.key.name, engine, serving, plan.settings)
         stack.callback(model.close)
         nursery = await stack.enter_async_context(_tasks())

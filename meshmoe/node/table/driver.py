@@ -22,7 +22,6 @@ from meshmoe.mesh.table.entries import Entry
 from meshmoe.mesh.table.events import Measured, ModelKey, Request, SharedModel
 from meshmoe.mesh.table.machine import WAIT_S_MAX, ModelTable
 from meshmoe.node.serving.account import Usage
-from meshmoe.node.serving.requests import Meters
 from meshmoe.node.table.runner import Answer, Opener, Runner, Sharing
 from meshmoe.state.settings import NodeSettings
 
@@ -34,8 +33,6 @@ FREE_BYTES_MIN = 256 << 20
 
 class Mesh(Protocol):
     """The mesh's side of the table; see `meshmoe.node.table.shared.SharedDriver`."""
-
-    meters: Meters
 
     def sharing_of(self, key: ModelKey) -> Sharing | None:
         """Return what the mesh adds to a model's runner, if it shares that model."""
@@ -58,10 +55,10 @@ class TableDriver:
         mesh: Has the shared models; None on a node without a mesh.
         runners: The runner of each entry that is not closed.
         unloaded: Why each model that has been loaded is so no longer.
-        meters: Request statistics by the name of a local model, which outlast unloading.
-        counts: By that name, the number of ``requests``, ``loads`` and ``load_failures``.
+        counts: By the name of a local model, the number of ``requests``, ``loads`` and ``load_failures``.
         sizing: See `Runner`.
         is_ending: Whether the process is about to end, so that no time is spent on returning memory.
+        request_bytes: Returns the free RAM that has been promised to requests, outside of any model.
         on_change: Called when a model has been loaded or unloaded.
         on_use: Called when a request begins or ends to use one.
     """
@@ -71,10 +68,10 @@ class TableDriver:
         self.mesh: Mesh | None = None
         self.runners: dict[ModelKey, Runner] = {}
         self.unloaded: dict[ModelKey, Unloading] = {}
-        self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
         self.sizing = trio.Lock()
         self.is_ending = False
+        self.request_bytes: Callable[[], int] = lambda: 0
         self.on_change: Callable[[], None] = lambda: None
         self.on_use: Callable[[], None] = lambda: None
         self._answers: dict[Request, Answer] = {}
@@ -171,8 +168,7 @@ class TableDriver:
             self.feed(events.Closed(key, NotReadyError("this node is not running: ask another node")))
             return
         sharing = None if self.mesh is None else self.mesh.sharing_of(key)
-        meters = self.meters[key.name] if self.mesh is None or sharing is None else self.mesh.meters
-        self.runners[key] = Runner(self, self.machine.entries[key], meters, sharing)
+        self.runners[key] = Runner(self, self.machine.entries[key], sharing)
         self._host(self.runners[key])
 
     async def _run(self, runner: Runner, opener: Opener) -> None:
@@ -294,7 +290,7 @@ class TableDriver:
         promised_bytes = Usage.sum_of(runner.account.usage() for runner in runners).promised_bytes
         budgeted_bytes = self.local_usage.promised_bytes
         return Measured(
-            free_bytes=_free_bytes() - budgeted_bytes,
+            free_bytes=_free_bytes() - budgeted_bytes - self.request_bytes(),
             promised_bytes=promised_bytes - budgeted_bytes,
             models={runner.key: runner.memory() for runner in runners},
             is_limited=is_memory_limited(),

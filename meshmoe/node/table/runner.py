@@ -25,7 +25,6 @@ from meshmoe.mesh.table.entries import Entry
 from meshmoe.mesh.table.events import Measured, MemoryInUseError, ModelMemory
 from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.node.serving.account import MemoryAccount
-from meshmoe.node.serving.requests import Meters
 from meshmoe.sharing.drivers.memory import MemoryDriver
 
 logger = logging.getLogger(__name__)
@@ -88,7 +87,6 @@ class Runner:
     Attributes:
         entry: Its entry in the table.
         sharing: What the mesh adds to it; None if this node runs it alone.
-        meters: The statistics of its requests, which outlast it.
         sizing: Held while any engine measures the free memory and takes its VRAM, which no booking covers.
         account: Its leases, which replace the estimate that has admitted it once it is open.
         kv_cache: Sizes its KV cache, if it has one.
@@ -96,10 +94,9 @@ class Runner:
         answer: Receives the table's answer to its latest need for memory.
     """
 
-    def __init__(self, table: Table, entry: Entry, meters: Meters, sharing: Sharing | None = None) -> None:
+    def __init__(self, table: Table, entry: Entry, sharing: Sharing | None = None) -> None:
         self.entry = entry
         self.sharing = sharing
-        self.meters = meters
         self.sizing = table.sizing
         self.account = MemoryAccount(self._confirm)
         self.kv_cache: MemoryDriver | None = None

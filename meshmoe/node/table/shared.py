@@ -19,7 +19,6 @@ from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival, LastRun
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
-from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.commands import SwitchCommands
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
@@ -66,7 +65,6 @@ class SharedDriver:
         source: The files of the mesh's model; None until the node has the trunk.
         attached: That model, once the table may open it.
         shares: This node's part in each model that has closed, by digest.
-        meters: The statistics of the shared models' requests, which outlast a sleep or a turn.
         ready: Set once the engine runs or there is nothing to load, and replaced at each switch. Experts may still be
             missing: `require_ready` says whether the model would serve a request.
         changes: How often the node has given up its shared model for another, or for none.
@@ -84,7 +82,6 @@ class SharedDriver:
         self.source: ModelSource | None = None
         self.attached: Attached | None = None
         self.shares: dict[str, Share] = {}
-        self.meters = Meters()
         self.ready = trio.Event()
         self.changes = 0
         self.is_leaving = False

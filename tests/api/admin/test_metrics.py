@@ -29,7 +29,7 @@ def test_what_prometheus_reads(served: Served) -> None:
     usage.first_token.observe(0.25)
     usage.prompt_tokens = 3
     usage.completion_tokens = 7
-    served.service.measured.add(GenerationStats(decode_rounds=12, expert_calls_remote=9))
+    usage.add(GenerationStats(decode_rounds=12, expert_calls_remote=9))
     samples = scrape(served)
     assert samples["meshmoe_tokens_total", "completion"] == 7
     assert samples["meshmoe_tokens_total", "prompt"] == 3

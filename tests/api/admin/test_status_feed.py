@@ -17,7 +17,7 @@ from meshmoe.api.admin import mesh
 from meshmoe.api.admin.mesh import StatusFeed, merge_patch
 from meshmoe.cli.views.status_view import apply_patch
 from meshmoe.core.errors import OverloadedError
-from meshmoe.node.serving.requests import HistorySample
+from meshmoe.node.serving.history import HistorySample
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

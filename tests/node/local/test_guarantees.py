@@ -184,7 +184,7 @@ async def test_a_stream_without_a_seed_goes_on_at_its_own_node_but_on_no_other_r
             home.desk.models.table.machine.bookings.budget_bytes = None  # The memory has become free.
             await home.mesh.remove(home.attic)
         assert len(answers[0][0]) == 200
-        assert not other.models.table.meters[model].totals.completion_tokens
+        assert not other.usage.local_models[model].completion_tokens
 
         home.desk.models.table.machine.bookings.budget_bytes = 1
         await home.desk.models.table.unload(model)

@@ -114,7 +114,7 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
             await anext(response.aiter_lines())
             assert entry.requests == 1
         await until(lambda: not entry.users)
-        assert c.models.table.meters["Org/Small"].totals.completion_tokens < 128 * 500
+        assert c.usage.local_models["Org/Small"].completion_tokens < 128 * 500
 
         async with client.stream("POST", "/v1/completions", json=endless) as response:
             lines = response.aiter_lines()

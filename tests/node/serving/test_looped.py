@@ -35,7 +35,7 @@ def test_the_loop_stays_on_one_node_whose_experts_may_be_on_a_peer(tmp_path, mod
             await mesh.settle()
             for node in mesh.nodes:
                 assert await written(node, PROMPT, SEEDED) == expected
-                assert node.worker.serving.meters.totals.expert_calls_remote > 0
+                assert node.worker.serving.recent[-1].expert_calls_remote > 0
                 stages = [stage for pipeline in node.worker.engine.backend.pipelines for stage in pipeline]
                 assert not {edge for stage in stages for edge in (stage.begin, stage.end)} & set(LOOP[1:])
 

@@ -22,6 +22,7 @@ from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.node.local.catalog import Weights
 from meshmoe.node.serving import account
 from meshmoe.node.serving.account import Usage
+from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.node.table import driver
 from meshmoe.node.table import runner as running
 from meshmoe.node.table.driver import FREE_BYTES_MIN, TableDriver
@@ -285,6 +286,18 @@ async def test_memory_that_the_mesh_will_take_is_left_to_it(machine):
     machine.promised_bytes = 151
     with pytest.raises(CapacityError, match=r"\(1 bytes\) are missing.*--local-memory"):
         await machine.ask(A)
+
+
+@simulated
+async def test_memory_that_is_promised_to_request_bodies_is_left_to_them(machine):
+    await machine.ask(A)
+    bodies = RequestMemory()
+    machine.models.request_bytes = bodies.large_bytes
+    machine.total_bytes += 1 << 20
+    with bodies.lease() as lease:
+        bodies.resize_now(lease, (1 << 20) + 51)
+        await machine.ask(B)
+    assert machine.log == ["+a", "-a", "+b"]
 
 
 @simulated

@@ -64,7 +64,8 @@ async def test_any_node_wakes_the_mesh_without_moving_weights(tiny, tmp_path):
             await it.mesh.settle()
             assert [(node.network, node.generation, node.unit_server.sent_bytes) for node in nodes] == before
             await put_to_sleep(client, *nodes)
-        assert it.a.meters().totals.completion_tokens == 2 * len(it.expected)
+        serving = it.a.status().serving
+        assert (serving.finished, serving.completion_tokens) == (2, 2 * len(it.expected)), "the counts outlast a sleep"
 
 
 @in_trio
@@ -126,6 +127,7 @@ async def test_a_sleeping_mesh_names_the_node_that_it_has_lost(tiny, tmp_path):
 async def test_a_document_search_loads_each_model_once(tiny, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
     install(make_model(tmp_path / "bert"), tmp_path / "models", "Org/Vectors")
+    install(make_model(tmp_path / "cross", pooling="rerank"), tmp_path / "models", "Org/Ranks")
     path = shutil.copytree(tiny(), tmp_path / "chat")
     config = json.loads((path / "config.json").read_text())
     (path / "config.json").write_text(json.dumps({**config, "max_position_embeddings": 1 << 17}))
@@ -150,14 +152,17 @@ async def test_a_document_search_loads_each_model_once(tiny, tmp_path, monkeypat
         started = len(caplog.messages)
         for _ in range(20):
             assert (await client.post("/v1/embeddings", json={"model": "vectors", "input": "a"})).status_code == 200
+            ranked = await client.post("/v1/rerank", json={"model": "ranks", "query": "a", "documents": ["a", "b"]})
+            assert ranked.status_code == 200
             assert tokens_of(await complete(client, "default")) == expected
         assert a.worker.memory.lent_bytes > 0
-        assert re.findall(r"loaded (\S+)", "\n".join(caplog.messages[started:])) == ["Org/Vectors"]
+        assert re.findall(r"loaded (\S+)", "\n".join(caplog.messages[started:])) == ["Org/Vectors", "Org/Ranks"]
 
         await put_to_sleep(client, *mesh.nodes)
         assert tokens_of(await complete(client, "default")) == expected
-        assert loaded(a) == ["Org/Vectors"], "waking leaves the embedder its memory"
-        await table.unload("Org/Vectors")
+        assert sorted(loaded(a)) == ["Org/Ranks", "Org/Vectors"], "waking leaves the small models their memory"
+        for name in loaded(a):
+            await table.unload(name)
         await until(lambda: not a.worker.memory.lent_bytes)
 
 

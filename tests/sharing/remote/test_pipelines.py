@@ -96,7 +96,7 @@ def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
         assert counts["answered"] == counts["sent"] >= 12
         assert (counts["relayed"] > 12) == (asker.worker.model.native is not None)
         (computed,) = [peer.expert_calls for peer in asker.status().peers if peer.node == "holder"]
-        assert computed == asker.worker.serving.meters.totals.expert_calls_remote > 0
+        assert computed == sum(stats.expert_calls_remote for stats in asker.worker.serving.recent) > 0
 
     run(tmp_path, any_model, case)
 
