@@ -1,6 +1,6 @@
 """The embedding routes of OpenAI's and Ollama's APIs, and reranking as Cohere, Jina and llama.cpp offer it.
 
-- A node queues up to 8,192 concurrent requests, and answers 429 beyond that. Programs take turns, and so do short
+- A node queues up to 8,192 concurrent requests, and answers 429 beyond that. Programs alternate, and so do short
   and long requests.
 - A request has at most 2,048 inputs or documents. The limit for one input is the model's own (``max_seq_length``, which
   is 256 tokens for all-MiniLM-L6-v2), and never above 8,192 tokens. Padding that yields no tokens does not count, but
@@ -145,7 +145,7 @@ async def embeddings(request: Request) -> JsonResponse:
     embed = partial(
         embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
     )
-    vectors, tokens, dropped_tokens = await _in_turn(request, embed, len(inputs) * embedder.dimensions)
+    vectors, tokens, dropped_tokens = await _compute(request, embed, len(inputs) * embedder.dimensions)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -169,7 +169,7 @@ async def ollama_embed(request: Request) -> JsonResponse:
     if inputs:
         limit = body.limit(await _modelfile_tokens(request))
         embed = partial(embedder.embed, inputs, limit, dimensions=body.dimensions or None, normalize=True)
-        vectors, answer["prompt_eval_count"], dropped_tokens = await _in_turn(
+        vectors, answer["prompt_eval_count"], dropped_tokens = await _compute(
             request, embed, len(inputs) * embedder.dimensions
         )
         answer |= _truncation(dropped_tokens)
@@ -188,7 +188,7 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
         return JsonResponse({"embedding": []})
     limit = body.limit(await _modelfile_tokens(request))
     embed = partial(embedder.embed, [body.prompt], limit, dimensions=body.dimensions or None)
-    vectors, _, dropped_tokens = await _in_turn(request, embed)
+    vectors, _, dropped_tokens = await _compute(request, embed)
     return JsonResponse({"embedding": vectors[0].tolist(), **_truncation(dropped_tokens)})
 
 
@@ -205,7 +205,7 @@ async def rerank(request: Request) -> JsonResponse:
         instruction=body.instruction,
         advice=_KEPT_ADVICE if _keeps_input(body.truncate) else None,
     )
-    logits, tokens, dropped_tokens = await _in_turn(request, partial(score, body.query, texts))
+    logits, tokens, dropped_tokens = await _compute(request, partial(score, body.query, texts))
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
         sent = body.documents[index]
@@ -234,7 +234,7 @@ def _truncation(dropped_tokens: int) -> dict[str, Any]:
     return dropped_field(DroppedInput(tokens=dropped_tokens))
 
 
-async def _in_turn[Result: (Embeddings, Scores)](
+async def _compute[Result: (Embeddings, Scores)](
     request: Request, compute: Callable[..., Awaitable[Result]], number_count: int = 0
 ) -> Result:
     """Call a method of `Embedder` with the request's line, for as long as the client wants the result.

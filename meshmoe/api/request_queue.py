@@ -38,7 +38,7 @@ _SMALL_SHARE = 1 / 64
 
 
 class RequestQueue:
-    """Lets as many requests for a model proceed as keep the mesh busy, and the others wait for their turn.
+    """Lets as many requests for a model proceed as keep the mesh busy, and makes the others wait.
 
     Args:
         count_nodes: Returns the number of running nodes.
@@ -55,7 +55,7 @@ class RequestQueue:
         """Both count what waits: of each key, of each sender, and under None in all."""
 
     @asynccontextmanager
-    async def turn(self, request: Request, model: str) -> AsyncIterator[None]:
+    async def place(self, request: Request, model: str) -> AsyncIterator[None]:
         """Wait until a request for a model may proceed, and hold its place for the duration of the block.
 
         Raises:

@@ -123,7 +123,7 @@ def client_of(request: Request) -> str:
 
 
 def sender_of(request: Request) -> Sender:
-    """Return what decides a request's turn in a queue."""
+    """Return what decides a request's place in a queue."""
     return Sender(caller_of(request).id, client_of(request), state_of(request).priority)
 
 
@@ -228,7 +228,7 @@ class StreamedResponse:
         self._send = send
         self._media_type = media_type
         self._headers = headers
-        self._turn = trio.Lock()
+        self._sending = trio.Lock()
         self.started = False
         self.ended = False
         self.sent_s = trio.current_time()
@@ -239,9 +239,9 @@ class StreamedResponse:
         # This cannot block forever: writes have a deadline, and a stopping server closes the socket.
         with trio.CancelScope(shield=True):
             try:
-                self._turn.acquire_nowait()  # acquire() would cost an iteration of trio's loop
+                self._sending.acquire_nowait()  # acquire() would cost an iteration of trio's loop
             except trio.WouldBlock:
-                await self._turn.acquire()
+                await self._sending.acquire()
             try:
                 if self.ended:
                     return
@@ -259,7 +259,7 @@ class StreamedResponse:
                     await self._send({"type": "http.response.start", "status": 200, "headers": headers})
                 await self._send({"type": "http.response.body", "body": data, "more_body": more})
             finally:
-                self._turn.release()
+                self._sending.release()
 
 
 @asynccontextmanager

@@ -261,7 +261,7 @@ class _MeshLoader:
     async def load_trunk(self, stack: AsyncExitStack) -> LoadedModel:
         node = self._node
         await self._make_room()
-        await trio.to_thread.run_sync(node.custody_file.turn_to, self._attachment.key.digest)
+        await trio.to_thread.run_sync(node.custody_file.change_to, self._attachment.key.digest)
         return await trio.to_thread.run_sync(load_for_node, node.settings, self._source)
 
     async def _make_room(self) -> None:

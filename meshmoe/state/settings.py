@@ -83,7 +83,7 @@ class NodeSettings:
         keep_alive_s: How long an idle model stays loaded; may be infinite.
         shared_keep_alive_s: The same for the shared model. With None, one that the user has named stays loaded.
         is_private: Whether it is on loopback only until its owner invites a machine, and then listens everywhere.
-        queue_max: The most generation requests that may wait for their turn.
+        queue_max: The most generation requests that may wait in the queue.
         allow_pull: Whether clients on loopback may download and delete models without an API key.
         allow_sleep: Whether the machine may fall asleep while the node holds experts for its peers.
         state_dir: Directory for data that must survive a restart.

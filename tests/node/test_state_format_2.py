@@ -24,7 +24,7 @@ def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path)
     assert (switch.previous.name, switch.model.name, switch.by, switch.outcome) == ("edge-12m", "t-qwen3", "a", "held")
     assert bundled_model_dir().name in [known.ref.name for known in history.models]
     assert custody.state.model_digest == switch.model.digest
-    custody.turn_to(switch.previous.digest)
+    custody.change_to(switch.previous.digest)
     assert custody.state_for(switch.previous.digest, "a").claims()
 
     async def main() -> None:

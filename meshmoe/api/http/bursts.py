@@ -36,7 +36,7 @@ class BurstPacer:
         self._allowance = TokenBucket(_USUAL_PER_S, _BURST, trio.current_time())
         self._lines: WeakValueDictionary[tuple[bytes, ...], trio.StrictFIFOLock] = WeakValueDictionary()
 
-    async def wait_for_turn(self, connection: trio.socket.SocketType) -> None:
+    async def pace(self, connection: trio.socket.SocketType) -> None:
         """Return when a new connection may be read. None of its data is consumed.
 
         Raises:

@@ -109,17 +109,17 @@ class _ModelRoute:
             raise departure
         with registry_of(request).accepted.count(), metering as state.meter:
             if preamble is None or state.forwarded is not None:
-                await self._answer_in_turn(request, fields, send)
+                await self._queue_and_answer(request, fields, send)
             else:
                 state.response_id = preamble.response_id
-                await EarlyStream(preamble, send).run(partial(self._answer_in_turn, request, fields))
+                await EarlyStream(preamble, send).run(partial(self._queue_and_answer, request, fields))
 
-    async def _answer_in_turn(self, request: Request, fields: ModelFields, send: Send) -> None:
-        """Wait in the route's queue, if it has one. A forwarded generation has had its turn at the sender."""
+    async def _queue_and_answer(self, request: Request, fields: ModelFields, send: Send) -> None:
+        """Wait in the route's queue, if it has one. A forwarded generation has queued at the sender."""
         queue = request.app.state.vector_queue if self._is_queued else None
         if request.scope["path"] in PREAMBLES and state_of(request).forwarded is None:
             queue = request.app.state.request_queue
-        async with nullcontext() if queue is None else queue.turn(request, fields.model or ""):
+        async with nullcontext() if queue is None else queue.place(request, fields.model or ""):
             state_of(request).meter.end_queuing()
             await self._answer(request, fields, send)
 

@@ -326,7 +326,7 @@ class _Server:
         server = Http1Server(self._app, self._config, self._context, connection, accepted)
         self._connections[connection] = server
         try:
-            await self._bursts.wait_for_turn(stream.socket)
+            await self._bursts.pace(stream.socket)
             await server.run()
         except Exception as group:
             error = cause(group)

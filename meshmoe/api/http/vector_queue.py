@@ -3,7 +3,7 @@
 Programs that index documents send a request for every chunk at once, and do not retry. Letting only a few of them
 proceed keeps the rest away from the smaller queues for a model that is loading, for a peer, and for the model's thread.
 
-Requests of different sizes take turns, and among those of one size the keys and their programs do. That holds here, on
+Requests of different sizes alternate, and among those of one size the keys and their programs do. That holds here, on
 the node that has the model, and on the model's thread, so a search query does not wait for a book.
 """
 
@@ -20,7 +20,7 @@ from meshmoe.api.callers import caller_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, while_wanted
 from meshmoe.core.errors import OverloadedError
-from meshmoe.encoders.embedding.turns import Turns
+from meshmoe.encoders.embedding.round_robin import RoundRobin
 
 _RUNNING_MAX = 64
 """How many requests for one model proceed at once.
@@ -33,14 +33,14 @@ _REQUESTS_MAX = 8192
 
 
 class VectorQueue:
-    """The embedding and reranking requests of a node, which proceed in turns."""
+    """The embedding and reranking requests of a node, which proceed in rotation."""
 
     def __init__(self) -> None:
         self._length = 0
-        self._places: WeakValueDictionary[str, Turns] = WeakValueDictionary()
+        self._places: WeakValueDictionary[str, RoundRobin] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def turn(self, request: Request, model: str) -> AsyncIterator[None]:
+    async def place(self, request: Request, model: str) -> AsyncIterator[None]:
         """Wait until a request for a model may proceed, and hold its place for the duration of the block.
 
         The line in which it waits is stored in its `RequestState`, for the model's thread.
@@ -51,7 +51,7 @@ class VectorQueue:
         """
         if self._length >= _REQUESTS_MAX:
             raise OverloadedError(f"{_REQUESTS_MAX} embedding requests are waiting: send larger batches, or retry")
-        places = self._places.setdefault(model, Turns(_RUNNING_MAX, _RUNNING_MAX // 2))
+        places = self._places.setdefault(model, RoundRobin(_RUNNING_MAX, _RUNNING_MAX // 2))
         self._length += 1
         try:
             size_class = len(await request.body()).bit_length() // 2  # Each covers a factor of four.

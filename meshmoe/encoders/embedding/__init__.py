@@ -3,7 +3,7 @@
 The common families (`families`) run on the native encoder layers, on a GPU or the CPU, and their vectors have the same
 bits on every machine and in any batch. The others run in transformers on the CPU, where the last bits can differ.
 
-A request is computed in small batches that take turns with other requests, so a query does not wait for a large
+A request is computed in small batches that alternate with other requests, so a query does not wait for a large
 collection. Small requests share a batch. On Linux and Windows that work has a lower priority than generation.
 
 Pooling, dense projections and normalization come from ``modules.json``. llama.cpp's converter drops a layer of BERT

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.encoders.embedding.inputs import Tokens
-from meshmoe.encoders.embedding.turns import Line, Turns
+from meshmoe.encoders.embedding.round_robin import Line, RoundRobin
 
 
 @dataclass(eq=False)
@@ -23,7 +23,7 @@ class _Part:
 
 
 class Batcher:
-    """Computes one pass at a time. The request whose turn it is fills its pass with the inputs of others."""
+    """Computes one pass at a time. The request that is next fills its pass with the inputs of others."""
 
     def __init__(
         self, forward: Callable[[Sequence[Tokens]], Awaitable[Tensor]], fits: Callable[[int, int, int], bool]
@@ -36,7 +36,7 @@ class Batcher:
         """
         self._forward = forward
         self._fits = fits
-        self._turn = Turns(1)
+        self._queue = RoundRobin(1)
         self._parts = list[_Part]()
 
     def divide(self, lengths: Sequence[int]) -> Iterator[list[int]]:
@@ -56,22 +56,22 @@ class Batcher:
     async def compute(self, inputs: Sequence[Tokens], line: Line) -> Tensor:
         """Return the vectors of one group of `divide`.
 
-        If the request that has taken them into its pass fails or is cancelled, they go on waiting for their own turn.
+        If the request that has taken them into its pass fails or is cancelled, they go on waiting for their own pass.
         If their own shared pass fails, another request's input may be the cause, so they are computed again alone.
         """
         own = _Part(inputs)
         self._parts.append(own)
         try:
             with own.waiting:
-                async with self._turn.take(line):
+                async with self._queue.take(line):
                     if own.vectors is None:
-                        await self._take_turn(own)
+                        await self._run_pass(own)
         finally:
             self._parts.remove(own)
         assert own.vectors is not None
         return own.vectors
 
-    async def _take_turn(self, own: _Part) -> None:
+    async def _run_pass(self, own: _Part) -> None:
         parts = self._with_others(own)
         try:
             await self._compute_together(parts)

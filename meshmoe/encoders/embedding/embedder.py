@@ -1,6 +1,6 @@
 """Serves embedding and reranking requests for one model, on a thread of its own.
 
-A request is computed in small batches that take turns with those of other requests (`Batcher`), so a search query need
+A request is computed in small batches that alternate with those of other requests (`Batcher`), so a search query need
 not wait for a collection of documents. A second thread tokenizes meanwhile. Both have a low priority, so that
 generation on their cores goes first.
 """
@@ -25,7 +25,7 @@ from meshmoe.encoders.embedding.batching import Batcher
 from meshmoe.encoders.embedding.families import has_native_layers
 from meshmoe.encoders.embedding.inputs import InputEncoder, Limit, Tokens
 from meshmoe.encoders.embedding.network import Network
-from meshmoe.encoders.embedding.turns import Line, Turns
+from meshmoe.encoders.embedding.round_robin import Line, RoundRobin
 from meshmoe.encoders.embedding_files.description import EmbeddingModel
 from meshmoe.encoders.embedding_files.files import open_embedding_model
 from meshmoe.native.encoder.gpu import GpuSource
@@ -106,7 +106,7 @@ class Embedder:
         self._prompt = model.prompt
         self._dimensions_max = model.dimensions_max
         self._encoder = InputEncoder(model)
-        self._tokenizer_turn = Turns(1)
+        self._tokenizer_queue = RoundRobin(1)
         self._batcher = Batcher(self._forward_on_worker, self._fits_in_pass)
         self._requests = 0
         self._cancelled = threading.Event()
@@ -273,8 +273,8 @@ class Embedder:
         return tokens <= BATCH_TOKENS * (_GPU_BATCH_FACTOR if network.gpu_name else 1)
 
     async def _tokenize[T](self, function: Callable[[], T], line: Line) -> T:
-        """Run a function on the tokenizer's thread, when it is the line's turn."""
-        async with self._tokenizer_turn.take(line):
+        """Run a function on the tokenizer's thread, once the line is next."""
+        async with self._tokenizer_queue.take(line):
             return await self._run_on(self._tokenizer, function)
 
     async def _forward_on_worker(self, batch: Sequence[Tokens]) -> Tensor:

@@ -13,7 +13,8 @@
       -> open        when the record names it again, and no peer has closed it
     closing     New requests wait, and open it again.
 
-Every model follows these rules, whether it is shared or not. `meshmoe.mesh.table.slot` explains the record.
+Every model follows these rules, whether it is shared or not. `meshmoe.mesh.table.slot` explains the record, and
+`meshmoe.mesh.table.unloading` the reasons for which it ceases to name a model.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from collections.abc import Callable, Iterator
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.switching.records import NAME_CHARS_MAX
 from meshmoe.mesh.switching.target import Reason, RunnerReport, Target, Unloading, Use
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry, Need
@@ -46,6 +46,7 @@ from meshmoe.mesh.table.events import (
 )
 from meshmoe.mesh.table.memory import Bookings
 from meshmoe.mesh.table.slot import Slot
+from meshmoe.mesh.table.unloading import give_up, reason_to_unload, use_of, why_unwanted
 
 WAIT_S_MAX = 300.0
 """How long a request waits for its model, including the load. A longer wait delays the error if it never loads."""
@@ -149,7 +150,7 @@ class ModelTable:
         mesh = slot.mesh
         entry = self.occupant(slot)
         key = mesh.attached if entry is None else entry.key
-        use = self._use(slot, entry)
+        use = use_of(slot, entry, self._now)
         next_turn = self._next_turn()
         return RunnerReport(
             target=slot.target,
@@ -356,22 +357,6 @@ class ModelTable:
 
     # -- the record ----------------------------------------------------------------------------------------------------
 
-    def _use(self, slot: Slot, entry: Entry | None) -> Use:
-        """Return how much this node needs a slot's model, given the entry that is not closed."""
-        mesh = slot.mesh
-        if mesh.is_switching or mesh.is_leaving:
-            return Use.BLOCKS_SLEEP
-        if mesh.lacks_trunk:  # It may fetch that for minutes, and resumes it. Only an idle mesh can afford to wait.
-            return Use.KEEP_ALIVE
-        if entry is None or entry.state == "closing":
-            return Use.BLOCKS_SLEEP if slot.wanted is not None and slot.problem is None else Use.IDLE
-        if entry.state == "opening" or entry.owes_requests:
-            return Use.BLOCKS_SLEEP
-        if entry.requests:
-            return Use.REQUESTS
-        is_kept = mesh.is_loading or mesh.is_settling or self._now < entry.expires_s
-        return Use.KEEP_ALIVE if is_kept else Use.IDLE
-
     def _change_record(self, entry: Entry) -> None:
         """Have the model whose turn it is loaded or unloaded, if this node has a reason to."""
         slot = entry.slot
@@ -379,12 +364,12 @@ class ModelTable:
             if self._should_load(entry, slot.target.unloading):
                 slot.load()
         elif entry.state == "open":
-            unloading = self._wish_to_unload(entry)
-            if slot.may_unload(unloading.reason, self._use(slot, entry)):
+            unloading = reason_to_unload(entry, self.bookings.claimant(entry), self._node, self._now)
+            if unloading is not None:
                 entry.stop = None
                 slot.unload(unloading)
         elif slot.failure is not None:
-            self._give_up(slot)
+            give_up(slot, self._node)
 
     def _should_load(self, entry: Entry, unloading: Unloading) -> bool:
         slot = entry.slot
@@ -392,18 +377,7 @@ class ModelTable:
             return entry.state == "closed" and (bool(entry.waiting) or slot.must_load) and slot.can_open
         is_own_need = (unloading.reason, unloading.node) == (Reason.MEMORY, self._node)
         has_lapsed = is_own_need and self.bookings.claimant(entry) is None
-        return has_lapsed or self._use(slot, entry) > unloading.reason.overrides
-
-    def _wish_to_unload(self, entry: Entry) -> Unloading:
-        """Return the strongest reason that this node may have to unload an open model."""
-        if (claimant := self.bookings.claimant(entry)) is not None:
-            return Unloading(Reason.MEMORY, self._node, claimant.key.name[:NAME_CHARS_MAX])
-        return entry.stop or Unloading(Reason.IDLE, self._node)
-
-    def _give_up(self, slot: Slot) -> None:
-        """Leave a model that has failed to the next request, unless it must stay loaded or a peer may have it."""
-        if slot.target.unloading is None and slot.may_sleep and not slot.has_peers:
-            slot.unload(Unloading(Reason.FAILED, self._node))
+        return has_lapsed or use_of(slot, entry, self._now) > unloading.reason.overrides
 
     # -- entries -------------------------------------------------------------------------------------------------------
 
@@ -441,7 +415,7 @@ class ModelTable:
         slot = entry.slot
         is_wanted = entry.key == slot.wanted
         if not is_wanted:
-            entry.unloading = slot.why_unwanted(entry.key, self._node)
+            entry.unloading = why_unwanted(entry, self._node)
             if entry.state == "open" and not entry.users:
                 entry.state = "drained"
             is_overdue = slot.mesh.is_outdated and self._now >= slot.drain_ends_s
@@ -452,7 +426,7 @@ class ModelTable:
             should_close = entry.state == "drained" and slot.have_peers_answered
             entry.unloading = entry.unloading if entry.state == "drained" else None
         if should_close or entry.key != slot.mesh.attached:
-            unloading = entry.unloading or slot.why_unwanted(entry.key, self._node)
+            unloading = entry.unloading or why_unwanted(entry, self._node)
             yield from self._begin_closing(entry, unloading)
             yield Close(entry.key, unloading)
 
@@ -485,7 +459,7 @@ class ModelTable:
         slot = entry.slot
         slot.has_closed = True
         slot.is_starting = False
-        self._give_up(slot)
+        give_up(slot, self._node)
         if entry.state != "opening":
             self._crashed_s = {key: at_s for key, at_s in self._crashed_s.items() if self._now < at_s + _CRASH_LOOP_S}
             is_first = entry.key not in self._crashed_s

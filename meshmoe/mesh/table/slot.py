@@ -19,7 +19,7 @@ import math
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.switching.target import Reason, RunnerReport, Target, Unloading, Use
+from meshmoe.mesh.switching.target import Reason, RunnerReport, Target, Unloading
 from meshmoe.mesh.table.events import MeshState, ModelKey
 
 
@@ -77,15 +77,6 @@ class Slot:
         """Whether a load goes on for more than this node's requests."""
         return self.must_load or self.has_peers or not self.may_sleep
 
-    def why_unwanted(self, key: ModelKey, node: str) -> Unloading:
-        """Return why a node closes one of the slot's models."""
-        mesh = self.mesh
-        if key == mesh.current:
-            return self.target.unloading or Unloading(Reason.LEAVING, node)
-        if mesh.current is None:
-            return Unloading(Reason.UNSHARED)
-        return Unloading(Reason.TURN if mesh.is_turn else Reason.SWITCH, other=mesh.current.name)
-
     def begin_unloaded(self) -> None:
         """Leave the model unloaded until a request or a peer's copy of the record asks for it."""
         self.is_starting = False
@@ -110,12 +101,6 @@ class Slot:
     def unload(self, unloading: Unloading) -> None:
         """Have the model unloaded on all nodes."""
         self.target = self.target.changed(unloading)
-
-    def may_unload(self, reason: Reason, own_use: Use) -> bool:
-        """Return whether no node is known to object. One that does after all changes the record back."""
-        peers = self.mesh.peers.values()
-        are_current = all(self._has_seen(peer) for peer in peers if peer.takes_part)
-        return self.may_sleep and are_current and max([own_use, *(peer.use for peer in peers)]) <= reason.overrides
 
     # -- the peers -----------------------------------------------------------------------------------------------------
 

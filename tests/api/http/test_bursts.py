@@ -19,7 +19,7 @@ async def test_another_key_overtakes_a_burst_and_no_data_is_lost():
     received = []
 
     async def serve(connection, data):
-        await pacer.wait_for_turn(connection)
+        await pacer.pace(connection)
         received.append(await connection.recv(1000) if data else b"")
 
     with ExitStack() as stack:

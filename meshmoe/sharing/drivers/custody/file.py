@@ -31,7 +31,7 @@ class CustodyFile:
         self.write_failures = 0
         self.state = self._read()
 
-    def turn_to(self, model_digest: str) -> None:
+    def change_to(self, model_digest: str) -> None:
         """Set the claims on another model aside, and take up those from the last time that this one was served. Blocks.
 
         Claims thus keep rising when a mesh switches back, and a node loads first what it had in custody.

@@ -1,8 +1,9 @@
 """A queue in which no request waits for a flood of others.
 
 Requests wait in *lines*. A line is named by a path, such as a size and a client, and the groups at each level of the
-path take turns. So a client gets its share however many requests another one has sent. Requests that cannot be told
-apart are served from both ends of their line in turn: the oldest cannot starve, and a late one need not wait for all.
+path are served in rotation. So a client gets its share however many requests another one has sent. Requests that cannot
+be told apart are taken from alternate ends of their line: the oldest cannot starve, and a late one need not wait for
+all.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class _Group:
                 del self.members[path[0]]
 
     def next_path(self) -> Line:
-        """Return the path of the request whose turn it is, and move its groups to the back."""
+        """Return the path of the next request, and move its groups to the back."""
         if not self.members:
             return ()
         key = next(reversed(self.members) if self._takes_last else iter(self.members))
@@ -45,7 +46,7 @@ class _Group:
         return key, *self.members[key].next_path()
 
 
-class Turns:
+class RoundRobin:
     """Hands out a limited number of places to the requests in all lines."""
 
     def __init__(self, places: int, spare_places: int = 0) -> None:

@@ -5,7 +5,7 @@ import trio.testing
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.encoders.embedding.turns import Turns
+from meshmoe.encoders.embedding.round_robin import RoundRobin
 
 LINES = st.tuples(st.sampled_from(["short", "long"]), st.integers(0, 2))
 
@@ -18,17 +18,17 @@ def served(lines, places=1):
     """Return the order in which requests get a place, if all arrive while the first ones hold theirs."""
     order = []
 
-    async def request(turns, number):
+    async def request(queue, number):
         await trio.sleep(number)
-        async with turns.take(lines[number]):
+        async with queue.take(lines[number]):
             order.append(number)
             await trio.sleep(len(lines))
 
     async def main():
-        turns = Turns(places)
+        queue = RoundRobin(places)
         async with trio.open_nursery() as nursery:
             for number in range(len(lines)):
-                nursery.start_soon(request, turns, number)
+                nursery.start_soon(request, queue, number)
 
     run(main)
     return order
@@ -56,10 +56,10 @@ def test_the_oldest_request_of_a_line_has_every_second_turn():
 def test_no_cancellation_loses_or_adds_a_place(requests, spares):
     holders = []
 
-    async def request(turns, line, arrival_s, patience_s):
+    async def request(queue, line, arrival_s, patience_s):
         await trio.sleep(arrival_s)
         with trio.move_on_after(patience_s):
-            async with turns.take(line):
+            async with queue.take(line):
                 holders.append(line)
                 try:
                     assert len(holders) <= 2 + spares
@@ -68,13 +68,13 @@ def test_no_cancellation_loses_or_adds_a_place(requests, spares):
                     holders.remove(line)
 
     async def main():
-        turns = Turns(2, spares)
+        queue = RoundRobin(2, spares)
         async with trio.open_nursery() as nursery:
             for one in requests:
-                nursery.start_soon(request, turns, *one)
+                nursery.start_soon(request, queue, *one)
         async with trio.open_nursery() as nursery:
             for client in range(9):
-                nursery.start_soon(request, turns, ("long", client), 0, 1)
+                nursery.start_soon(request, queue, ("long", client), 0, 1)
             await trio.sleep(0.5)
             assert len(holders) == 2 + spares
 
