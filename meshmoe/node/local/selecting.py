@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, Copy, Match, is_among, is_default, not_found, resolve
-from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
