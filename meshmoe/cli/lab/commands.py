@@ -93,20 +93,24 @@ def chaos(**options: Any) -> None:
 @click.option("--verbose", is_flag=True, help="Print the events, and a summary of every seed that passes.")
 @click.option("--engine", is_flag=True, help="Simulate the real engine with tiny models, instead of the protocols.")
 @click.option("--lifecycle", is_flag=True, help="Simulate serving meshes, whose machines join, crash and slow down.")
+@click.option("--table", is_flag=True, help="Simulate clients that make nodes load and unload their models.")
+@click.option("--switch", is_flag=True, help="Simulate users who switch the shared model.")
 @click.option(
     "--nodes",
     type=click.IntRange(3, 256),
     help="Count the searches and the gossip that changes cost a mesh of this size, with 62 layers of 256 experts.",
 )
 @click.option("--plans-only", is_flag=True, help="With --nodes, leave out custody, which takes most of the time.")
-@click.option("--limit", metavar="TIME", help="With --engine, start no further seed after this much real time.")
+@click.option("--limit", metavar="TIME", help="Start no further seed after this much real time.")
 def sim(
-    engine: bool = False,
-    limit: str | None = None,
-    lifecycle: bool = False,
-    nodes: int | None = None,
-    plans_only: bool = False,
-    **options: Any,
+    seed: int,
+    count: int,
+    jobs: int,
+    verbose: bool,
+    nodes: int | None,
+    plans_only: bool,
+    limit: str | None,
+    **flags: bool,
 ) -> None:
     """Simulate whole meshes with faults in virtual time, and check their invariants.
 
@@ -114,21 +118,19 @@ def sim(
     settles. With --engine, the nodes generate tokens: every response must equal a plain node's, every request must end,
     and all KV blocks must be free afterwards.
     """
-    if engine + lifecycle + (nodes is not None) > 1:
-        raise click.UsageError("--engine, --lifecycle and --nodes are different simulations: choose one")
+    chosen = [f"--{name}" for name, is_set in {**flags, "nodes": nodes}.items() if is_set]
+    if len(chosen) > 1:
+        raise click.UsageError(f"{' and '.join(sorted(chosen))} are different simulations: choose one")
     if plans_only and nodes is None:
         raise click.UsageError("--plans-only works only with --nodes: give the size of the mesh")
-    if engine:
-        from meshmoe.lab.sim.engine.run import run_engine_sim
+    if limit is not None and nodes is not None:
+        raise click.UsageError("--limit does not work with --nodes: limit that simulation with --count")
+    if flags["engine"]:
+        import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+    from meshmoe.lab.sim.run import run_scale_sim, run_sim
 
-        run_engine_sim(**options, limit_s=math.inf if limit is None else parse_duration(limit))
-    elif limit is not None:
-        raise click.UsageError("--limit works only with --engine: limit the other simulation with --count")
-    elif nodes is not None:
-        from meshmoe.lab.sim.run import run_scale_sim
-
-        run_scale_sim(nodes, range(options["seed"], options["seed"] + options["count"]), has_custody=not plans_only)
+    seeds = range(seed, seed + count)
+    if nodes is not None:
+        run_scale_sim(nodes, seeds, has_custody=not plans_only)
     else:
-        from meshmoe.lab.sim.run import run_sim
-
-        run_sim(**options, lifecycle=lifecycle)
+        run_sim("".join(chosen), seeds, jobs, math.inf if limit is None else parse_duration(limit), verbose=verbose)

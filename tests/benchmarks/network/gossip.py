@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.lab.sim.process import Weather
+from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, Publish
 from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo

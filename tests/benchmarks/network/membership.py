@@ -11,7 +11,7 @@ import sys
 import time
 from typing import NamedTuple
 
-from meshmoe.lab.sim.process import Weather
+from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.membership.config import LAN, WAN, MembershipConfig
 from meshmoe.mesh.membership.events import MemberDead, MemberSuspect
 from meshmoe.mesh.membership.messages import MemberState

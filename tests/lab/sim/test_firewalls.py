@@ -2,10 +2,10 @@
 
 import pytest
 
-from meshmoe.lab.sim import run_seed
-from meshmoe.lab.sim.firewalls import Firewalls, draw_firewalls
-from meshmoe.lab.sim.lifecycle import Household, machine, run_lifecycle_seed
-from meshmoe.lab.sim.serving import Truth
+from meshmoe.lab.sim.protocols.firewalls import Firewalls, draw_firewalls
+from meshmoe.lab.sim.protocols.weights.lifecycle import Household, machine, run_lifecycle_seed
+from meshmoe.lab.sim.protocols.weights.seed import run_seed
+from meshmoe.lab.sim.protocols.weights.serving import Truth
 
 SEEDS = [seed for seed in range(50) if draw_firewalls(seed, "abc") is not None]
 

@@ -5,7 +5,7 @@ from random import Random
 import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.lab.sim.world import Machine, World
+from meshmoe.lab.sim.protocols.weights.world import Machine, WeightsWorld
 
 COUNT = 256
 SIZE = 9 << 20
@@ -17,7 +17,7 @@ ROOM = int(0.42 * COUNT) * SIZE
 def test_all_experts_are_held_soon_after_others_come():
     experts = {ExpertId(at // 32, at % 32): SIZE for at in range(COUNT)}
     names = [NodeId(name) for name in ("one", "two", "three")]
-    world = World(Random(0), experts, {name: Machine(ROOM, 1.0, 0.0) for name in names})
+    world = WeightsWorld(Random(0), experts, {name: Machine(ROOM, 1.0, 0.0) for name in names})
     world.plans = True
 
     def held():

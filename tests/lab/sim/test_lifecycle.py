@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import meshmoe
-from meshmoe.lab.sim.lifecycle import MODEL, Household, machine, run_lifecycle_seed
-from meshmoe.lab.sim.serving import Truth
+from meshmoe.lab.sim.protocols.weights.lifecycle import MODEL, Household, machine, run_lifecycle_seed
+from meshmoe.lab.sim.protocols.weights.serving import Truth
 from meshmoe.mesh.placement.cost.request_time import request_times
 from tests.lab.sim.rules import RULES
 
@@ -243,7 +243,7 @@ def test_plans_come_to_rest_when_memory_is_short_and_layers_loop(share, monkeypa
     sizes = np.full((12, 16), 600_000)
     sizes[10:] = 1_130_000
     looped = replace(MODEL, expert_bytes=sizes, loop=range(3, 9), loop_visits=3)
-    monkeypatch.setattr("meshmoe.lab.sim.lifecycle.MODEL", looped)
+    monkeypatch.setattr("meshmoe.lab.sim.protocols.weights.lifecycle.MODEL", looped)
     home = Home(1, machine(share), machine(share), at_once=True, is_wired=False)
     home.wait(120.0)
     settled = home.changes()

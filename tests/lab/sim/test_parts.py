@@ -6,7 +6,7 @@ import pytest
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.virtual_clock import STILL_MAX, Clock, StandstillError
-from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
+from meshmoe.lab.sim.protocols.process import Alarm, Network, Process, Weather
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 EXPERT = ExpertId(0, 1)

@@ -10,8 +10,8 @@ import pytest
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.sim.lifecycle import Household, machine
-from meshmoe.lab.sim.serving import Truth
+from meshmoe.lab.sim.protocols.weights.lifecycle import Household, machine
+from meshmoe.lab.sim.protocols.weights.serving import Truth
 from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.roster import Roster
 
@@ -43,10 +43,10 @@ class Home:
         for _ in range(0, seconds, 2):
             self.household.wait(2.0)
             for node in self.running():
-                views = node.mesh.gossip.view.nodes
+                views = node.views
                 self.rosters[node.name].observe(views, self.world.clock.now)
-                node.mesh.publish(self.rosters[node.name].news(views))
-                if len(node.mesh.gossip.view.held()) == len(self.world.expert_bytes):
+                node.publish(self.rosters[node.name].news(views))
+                if len(node.gossip.view.held()) == len(self.world.expert_bytes):
                     self.has_served.add((node.name, node.generation))
 
     def come_to_rest(self):
@@ -54,7 +54,7 @@ class Home:
         self.wait(6)
 
     def availability(self, node):
-        digest = node.mesh.gossip.view.nodes[node.name].info.model_digest
+        digest = node.views[node.name].info.model_digest
         return Availability(node.name, digest, self.world.expert_bytes, "expert", self.rosters[node.name])
 
     def own(self, node):
@@ -62,7 +62,7 @@ class Home:
         return OwnState(node.disk.stored, node.custody.lost, has_served=has_served, can_page=True)
 
     def problem(self, node):
-        return self.availability(node).problem(node.mesh.gossip.view.nodes, self.own(node), self.world.clock.now)
+        return self.availability(node).problem(node.views, self.own(node), self.world.clock.now)
 
     def is_served(self):
         return set().union(*(node.custody.resident for node in self.running())) >= self.world.expert_bytes.keys()
@@ -83,7 +83,7 @@ class Home:
         for node in self.running():
             problem = self.problem(node)
             assert (problem is None) == is_served, f"{node.name}: {problem}"
-            assert not self.availability(node).lost(node.mesh.gossip.view.nodes, self.own(node))
+            assert not self.availability(node).lost(node.views, self.own(node))
         return is_served
 
 
@@ -102,7 +102,7 @@ def test_a_node_says_that_it_is_ready_exactly_when_a_request_is_served(seed):
         if home.gets_served():
             continue
         for node in home.running():
-            _, needs = home.availability(node).needs(node.mesh.gossip.view.nodes, home.own(node).on_disk)
+            _, needs = home.availability(node).needs(node.views, home.own(node).on_disk)
             assert sorted(needs) == sorted(off)
             running = set().union(*(one.disk.stored for one in home.running()))
             for name in off:
@@ -115,7 +115,7 @@ def test_a_node_says_that_it_is_ready_exactly_when_a_request_is_served(seed):
 def test_switching_a_machine_off_has_the_effect_that_the_status_named(seed):
     home = Home(seed)
     for name in home.rng.sample(home.names, len(home.names) - 1):
-        named = {home.availability(one).switch_off(one.mesh.gossip.view.nodes, {})[name].cost for one in home.running()}
+        named = {home.availability(one).switch_off(one.views, {})[name].cost for one in home.running()}
         assert len(named) == 1, "all nodes say the same"
         home.household.crash(name)
         must_load = not home.is_served()

@@ -5,8 +5,8 @@
 
 import pytest
 
-from meshmoe.lab.sim.lifecycle import MODEL, Household, machine
-from meshmoe.lab.sim.serving import Truth
+from meshmoe.lab.sim.protocols.weights.lifecycle import MODEL, Household, machine
+from meshmoe.lab.sim.protocols.weights.serving import Truth
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
-from meshmoe.lab.sim.scale import change_costs
+from meshmoe.lab.sim.protocols.weights.scale import change_costs
 
 SMALL = 8, 16
 

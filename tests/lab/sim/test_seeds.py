@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.lab.commands import sim
-from meshmoe.lab.sim import InvariantError, run_seed
+from meshmoe.lab.sim import InvariantError
+from meshmoe.lab.sim.protocols.weights.seed import run_seed
 from meshmoe.mesh.custody import machine as custody_machine
 from meshmoe.mesh.custody.guardians import planned_slots
 from meshmoe.mesh.custody.memory import Memory
@@ -24,7 +25,7 @@ from tests.variants import slow_except
 @pytest.mark.parametrize("seed", slow_except([*range(12), 555], 0, 1, 555))  # 555 strands an expert on a full node
 def test_seed_is_clean(seed):
     outcome = run_seed(seed)
-    assert outcome.messages > 500
+    assert outcome.counts["messages"] > 500
     assert set(outcome.settled_s) == {"membership", "custody", "gossip"}
 
 
@@ -33,12 +34,12 @@ def test_a_seed_repeats_itself_exactly():
     first, second = [], []
     assert run_seed(5, say=first.append) == run_seed(5, say=second.append)
     assert first == second
-    assert run_seed(6).messages != run_seed(5).messages
+    assert run_seed(6).digest != run_seed(5).digest
 
 
 @pytest.mark.slow
 def test_a_seed_repeats_itself_in_another_process():
-    code = "from meshmoe.lab.sim import run_seed; run_seed(9, say=print)"
+    code = "from meshmoe.lab.sim.protocols.weights.seed import run_seed; run_seed(9, say=print)"
     logs = []
     for hash_seed in "12":
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -143,6 +144,19 @@ def test_command_reports_clean_seeds():
     result = CliRunner().invoke(sim, ["--seed", "0", "--count", "2"])
     assert result.exit_code == 0, result.output
     assert "2 seeds, 0 failed" in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flag", ["--lifecycle", "--switch", "--table"])
+def test_command_prints_the_events_of_each_scenario(flag):
+    result = CliRunner().invoke(sim, [flag, "--verbose"])
+    assert result.exit_code == 0, result.output
+    assert " starts" in result.output and "1 seeds, 0 failed" in result.output
+
+
+def test_command_refuses_two_scenarios():
+    result = CliRunner().invoke(sim, ["--table", "--nodes", "4"])
+    assert "--nodes and --table are different simulations" in result.output
 
 
 def test_command_says_how_to_replay_a_failure():

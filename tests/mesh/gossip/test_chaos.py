@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.sim.process import Weather
+from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
 from meshmoe.mesh.gossip.messages import Holdings, Load

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from meshmoe.lab.sim.process import Weather
+from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.membership.config import LAN, WAN
 from meshmoe.mesh.membership.events import (
     FarewellFinished,

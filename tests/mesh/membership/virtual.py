@@ -21,7 +21,7 @@ import msgspec
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message
 from meshmoe.core.virtual_clock import Clock
-from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
+from meshmoe.lab.sim.protocols.process import Alarm, Network, Process, Weather
 from meshmoe.mesh.gossip.config import GossipConfig
 from meshmoe.mesh.gossip.machine import Gossip
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES

@@ -7,25 +7,25 @@ import pytest
 
 from meshmoe.core.errors import NotReadyError
 from meshmoe.lab.sim import InvariantError
-from meshmoe.lab.sim.table import run_table_seed
+from meshmoe.lab.sim.protocols.table.world import run_table_seed
 from meshmoe.mesh.table import events, memory
 from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.mesh.table.slot import Slot
 
 
 def test_a_mesh_serves_every_request():
-    assert run_table_seed(0).keys() >= {"unloaded: idle", "served"}
+    assert run_table_seed(0).counts.keys() >= {"unloaded: idle", "served"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_further_seeds(seed):
-    assert run_table_seed(seed)["unloaded: idle"]
+    assert run_table_seed(seed).counts["unloaded: idle"]
 
 
 @pytest.mark.soak
 def test_many_seeds():
-    happened = sum(map(run_table_seed, range(5, 100)), Counter()).keys()
+    happened = sum((run_table_seed(seed).counts for seed in range(5, 100)), Counter()).keys()
     assert happened >= {"served", "forwarded", "refused", "not ready", "turn", "held", "joined", "left"}
     assert happened >= {"crashed", "restarted", "lent", "context known", "unloaded: memory", "unloaded: files"}
 
@@ -132,4 +132,4 @@ def test_the_simulator_catches_a_faulty_table(faulty):
     first_seed, broken = FAULTS[faulty]
     with pytest.raises(InvariantError, match=broken):
         for seed in range(first_seed, first_seed + 200):
-            run_table_seed(seed, faulty)
+            run_table_seed(seed, table=faulty)

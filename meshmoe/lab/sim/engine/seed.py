@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from random import Random
-from typing import NamedTuple
 
 import msgspec
 import trio
@@ -23,7 +22,7 @@ from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRe
 from meshmoe.engine.scheduler.layer_server import EXPIRY_CHECK_S
 from meshmoe.engine.scheduler.remote_sequences import IDLE_S_MAX
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.sim.checker import InvariantError
+from meshmoe.lab.sim import InvariantError, Outcome
 from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.faults import Faults, Focus, draw_focus, draw_machines
 from meshmoe.lab.sim.engine.models import KINDS, load_kind
@@ -41,20 +40,6 @@ _READINGS_MAX = 100_000
 
 _RELEASE_S = 40.0
 """How long after the last request its blocks and call slots must be free everywhere, unless a message was lost."""
-
-
-class Outcome(NamedTuple):
-    """What a seed that passes has done.
-
-    Attributes:
-        model: The name of its model.
-        counts: How often each noteworthy event has happened.
-        digest: A hash of every token with its virtual time. A replay has the same.
-    """
-
-    model: str
-    counts: Counter[str]
-    digest: str
 
 
 @dataclass(slots=True)
@@ -88,7 +73,7 @@ def run_seed(seed: int, say: Callable[[str], None] | None = None) -> Outcome:
             run.fail("an exception: " + "".join(traceback.format_exception(error)))
     if run.problem:
         raise InvariantError(f"{run.kind}: {run.problem}")
-    return Outcome(run.kind, run.counts, run.digest.hexdigest()[:16])
+    return Outcome(run.kind, run.counts, run.digest.hexdigest()[:16], {})
 
 
 class _Run(logging.Handler):

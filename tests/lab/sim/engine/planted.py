@@ -14,7 +14,7 @@ import time
 from itertools import count
 
 import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-from meshmoe.lab.sim.checker import InvariantError
+from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.engine.models import KINDS, load_kind
 from meshmoe.lab.sim.engine.seed import run_seed
 from tests.lab.planting import forked, plant

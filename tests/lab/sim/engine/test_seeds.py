@@ -13,7 +13,7 @@ from meshmoe.engine.backends.native import backend
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
-from meshmoe.lab.sim.checker import InvariantError
+from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.engine.faults import Focus
 from meshmoe.lab.sim.engine.seed import _Run, run_seed
 

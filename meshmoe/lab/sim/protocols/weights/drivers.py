@@ -14,9 +14,10 @@ from typing import Any, Protocol
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.lab.sim.parts import MeshPart
-from meshmoe.lab.sim.process import Process
-from meshmoe.mesh.gossip.messages import ExchangeLink
+from meshmoe.lab.sim.protocols.process import Process
+from meshmoe.mesh.gossip.machine import Gossip
+from meshmoe.mesh.gossip.messages import ExchangeLink, Value
+from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.groups import PEER_S
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
 from meshmoe.mesh.placement.group_machine import Withdrawal
@@ -36,7 +37,8 @@ class _Host(Protocol):
 
     name: NodeId
     process: Process
-    mesh: MeshPart
+    membership: Membership
+    gossip: Gossip
     observer: MeshObserver
     use: OwnUse
 
@@ -47,6 +49,9 @@ class _Host(Protocol):
     @property
     def used_bytes(self) -> int:
         """The size of its resident experts."""
+
+    def publish(self, *values: Value) -> None:
+        """Publish values about it."""
 
 
 class Drivers:
@@ -70,7 +75,7 @@ class Drivers:
         self.host = host
         self._counts = counts
         self._note = note
-        peers = Peers(host.name, host.mesh.gossip.view, Changes(), host.mesh.membership)
+        peers = Peers(host.name, host.gossip.view, Changes(), host.membership)
         peers.rate_bytes_per_s = lambda peer: link[1]  # type: ignore[method-assign]
         engine: Any = _Engine(host, model, self._began_to_lead)
         placement: Any = _Placement(host, peers)
@@ -107,7 +112,7 @@ class Drivers:
     def step(self) -> None:
         """Judge this node's group, choose another if there is cause, and publish both."""
         self._leading.check_members()
-        _finish(self._leading.take_turn(self.host.mesh.publish))
+        _finish(self._leading.take_turn(self.host.publish))
 
     def update_routes(self) -> None:
         """Choose the routes again if there is cause."""
@@ -135,6 +140,10 @@ def _finish(coroutine: Coroutine[Any, Any, object]) -> None:
 
 class _Unlimited(PassBudget):
     """Runs passes at once. They take no virtual time."""
+
+    @property
+    def is_resting(self) -> bool:
+        return False
 
     def allows_routine(self) -> bool:
         return True
@@ -172,7 +181,7 @@ class _Engine:
 
 
 class _Placement:
-    """Stands in for the placement driver, whose planner `meshmoe.lab.sim.parts.PlannerPart` runs."""
+    """Stands in for the placement driver, whose planner `PlannerPart` runs."""
 
     def __init__(self, host: _Host, peers: Peers) -> None:
         self._host = host
@@ -221,7 +230,7 @@ class _Links:
         self._link = link
         self._running = running
         self._withdrew = withdrew
-        self._views = host.mesh.gossip.view
+        self._views = host.gossip.view
         self._withdrawals = defaultdict[tuple[NodeId, int], Withdrawal](Withdrawal)
 
     def candidates(self) -> list[NodeId]:

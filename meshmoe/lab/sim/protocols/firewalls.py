@@ -13,8 +13,8 @@ from typing import Protocol
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.lab.sim.parts import MeshPart
 from meshmoe.mesh.gossip.reach import Reach, members_between
+from meshmoe.mesh.gossip.roster import Views
 from meshmoe.mesh.gossip.store import trusted_reaches
 
 _SHARE = 0.2
@@ -27,7 +27,9 @@ class _Node(Protocol):
     name: NodeId
     endpoints: Endpoints
     connections: dict[NodeId, Endpoints]
-    mesh: MeshPart
+
+    @property
+    def views(self) -> Views: ...
 
     @property
     def alive(self) -> bool: ...
@@ -38,10 +40,12 @@ class Firewalls:
 
     Attributes:
         dials: The pairs whose first node can dial the second.
+        names: All nodes.
     """
 
     def __init__(self, dials: set[tuple[NodeId, NodeId]]) -> None:
         self.dials = dials
+        self.names = sorted({name for pair in dials for name in pair})
 
     def __str__(self) -> str:
         return "only these can dial: " + ", ".join(f"{one}>{other}" for one, other in sorted(self.dials))
@@ -50,14 +54,14 @@ class Firewalls:
         """Return the links that a message crosses now. Empty if it cannot be sent."""
         if self._is_connected(sender.name, peer, nodes):
             return [(sender.name, peer)]
-        members = members_between(trusted_reaches(sender.mesh.gossip.view.nodes), sender.name, peer)
+        members = members_between(trusted_reaches(sender.views), sender.name, peer)
         hops = list(pairwise([sender.name, *members, peer]))
         is_open = all(nodes[name].alive for name in members) and all(self._is_connected(*hop, nodes) for hop in hops)
         return hops if is_open else []
 
     def reach_of(self, node: _Node, nodes: Mapping[NodeId, _Node]) -> Reach:
         """Return the entry that a node publishes, as `meshmoe.network.reach_driver` does."""
-        views = node.mesh.gossip.view.nodes
+        views = node.views
         before = views[node.name].reach or Reach()
         peers = views.keys() - {node.name}
         lengths = {peer: len(self.hops(node, peer, nodes)) if nodes[peer].alive else 0 for peer in peers}

@@ -1,9 +1,9 @@
-"""Simulates one to five nodes with the real table of models.
+"""Scenarios in which one to five nodes run the real table of models.
 
 The table, switching, membership, gossip, the roster and `meshmoe.mesh.availability` are the real ones. Loading is a
 delay, and a simple rule stands in for custody and placement.
 
-`run_switch_seed` has users switch the model while nodes crash, pause and part, and checks these properties:
+``meshmoe sim --switch`` has users switch the model while nodes crash, pause and part. It checks these properties:
 
 - A switch is decided only when nodes with enough memory are ready, and have every expert on their disks.
 - Unless the drain times out, no model closes under a request of its own node.
@@ -11,8 +11,8 @@ delay, and a simple rule stands in for custody and placement.
 - After the faults end, all nodes serve one model, which is the ledger's, and no switch is left in progress.
 - A last switch that is possible then succeeds, and one that is not leaves the model as it was.
 
-In `run_table_seed`, clients ask for shared, local and forwarded models in little memory. Users stop models, delete
-their files, and share others, and computations fail. A seed has three parts:
+In ``meshmoe sim --table``, clients ask for shared, local and forwarded models in little memory. Users stop models,
+delete their files, and share others, and computations fail. A seed has three parts:
 
 1. Nodes crash, return, pause and part.
 2. The mesh is healthy, but a drive stalls, a newcomer takes minutes to get the trunk, and a member leaves. Then
@@ -28,7 +28,3 @@ It also checks these properties:
 - No node then closes the shared model under a request of another, or runs custody before its peers have woken.
 - An idle mesh closes all its models, and stays so.
 """
-
-from meshmoe.lab.sim.table.world import run_switch_seed, run_table_seed
-
-__all__ = ["run_switch_seed", "run_table_seed"]

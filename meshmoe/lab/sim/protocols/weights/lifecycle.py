@@ -1,4 +1,4 @@
-"""Puts a mesh of `meshmoe.lab.sim.serving` through what a home mesh goes through (``meshmoe sim --lifecycle``).
+"""Puts a serving mesh through what a home mesh goes through (``meshmoe sim --lifecycle``).
 
 Machines join, crash, leave, become slow, lose their power, and switch models. Besides the protocols' invariants, the
 mesh must then come to rest with every expert in place, and stay at rest while requests go on.
@@ -6,7 +6,6 @@ mesh must then come to rest with every expert in place, and stay at rest while r
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
@@ -14,11 +13,13 @@ import numpy as np
 
 from meshmoe.core.expert_sets import union
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.sim.checker import Checker, InvariantError
-from meshmoe.lab.sim.custody import Disk
-from meshmoe.lab.sim.firewalls import draw_firewalls
-from meshmoe.lab.sim.seed import LOG_LINES, Outcome, custody_problem
-from meshmoe.lab.sim.serving import ServingWorld, Truth
+from meshmoe.lab.sim import InvariantError, Outcome
+from meshmoe.lab.sim.protocols.firewalls import draw_firewalls
+from meshmoe.lab.sim.protocols.weights.checker import Checker
+from meshmoe.lab.sim.protocols.weights.custody import Disk
+from meshmoe.lab.sim.protocols.weights.liveness import custody_problem
+from meshmoe.lab.sim.protocols.weights.serving import ServingWorld, Truth
+from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
 
 MODEL = ModelBytes(np.full((8, 16), 1_000_000), 2_000_000, 150, 4, 7_000_000, 1, 900, kv_bytes=600)
@@ -27,7 +28,8 @@ _OTHER_MODEL = replace(MODEL, expert_bytes=np.full((6, 12), 1_000_000), top_k=2)
 
 _READ_BYTES_PER_S = 2.6e9
 
-_REST_S = 30.0
+_STEP_S = 2.0
+_REST_S = 28.0
 _SETTLE_S_MAX = 600.0
 
 
@@ -43,7 +45,7 @@ class Household:
         world: The mesh.
     """
 
-    def __init__(self, truth: Truth, seed: int, say: Callable[[str], None] | None = None) -> None:
+    def __init__(self, truth: Truth, seed: int, say: Say = None) -> None:
         """Start the first machine."""
         self.world = ServingWorld(Random(f"meshmoe lifecycle {seed}"), MODEL, truth, say)
         self._checker = Checker(self.world)
@@ -74,7 +76,7 @@ class Household:
         names = [node.name for node in world.living()]
         for name in names:
             self.crash(name)
-        world.counts["complete"] = 0
+        world.was_complete = False
         if switch:
             world.use_model(_OTHER_MODEL if world.model is MODEL else MODEL)
             self._checker = Checker(world)
@@ -85,11 +87,7 @@ class Household:
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and check the invariants meanwhile."""
-        clock = self.world.clock
-        end_s = clock.now + seconds
-        while clock.now < end_s:
-            clock.run_until(min(end_s, clock.now + 2.0))
-            self._checker.look()
+        self.world.wait(seconds, _STEP_S)
 
     def settle(self) -> float:
         """Wait until plans, weights and groups have stayed as they are for a while. Returns the seconds until then.
@@ -98,20 +96,19 @@ class Household:
             InvariantError: They keep changing, or an expert is lost.
         """
         world = self.world
-        began_s = world.clock.now
-        changed_s = began_s
-        changes = None
-        while world.clock.now < changed_s + _REST_S:
-            self.wait(2.0)
-            is_last = world.clock.now >= changed_s + _REST_S
-            problem = self._problem() or (custody_problem(world) if is_last else None)  # which takes long
-            before = changes
-            changes = world.counts["plans"], world.counts["groups"]
-            if problem or changes != before:
-                changed_s = world.clock.now
-            if changed_s > began_s + _SETTLE_S_MAX:
-                raise InvariantError(problem or "plans or groups keep changing")
-        return changed_s - began_s
+        last_changes: tuple[int, int] | None = None
+
+        def problem(rest_s: float) -> str | None:
+            nonlocal last_changes
+            before = last_changes
+            last_changes = world.counts["plans"], world.counts["groups"]
+            if found := self._problem():
+                return found
+            if last_changes != before:
+                return "plans or groups keep changing"
+            return custody_problem(world) if rest_s > _REST_S - _STEP_S / 2 else None  # which takes long
+
+        return world.settle(problem, step_s=_STEP_S, rest_s=_REST_S, limit_s=_SETTLE_S_MAX)
 
     def _problem(self) -> str | None:
         nodes = self.world.serving().values()
@@ -124,11 +121,11 @@ class Household:
         return f"{loading[0]} is still loading experts" if loading else None
 
 
-def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -> Outcome:
+def run_lifecycle_seed(seed: int, say: Say = None) -> Outcome:
     """Run one seed: a random household, and three random events.
 
     Raises:
-        InvariantError: An invariant is broken; the message has the command that replays the seed, and what happened.
+        InvariantError: An invariant is broken; the message says what happened.
     """
     rng = Random(f"meshmoe household {seed}")
     names = [NodeId(name) for name in "abcd"[: rng.choice((2, 3, 3, 4))]]
@@ -146,7 +143,7 @@ def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -
     world = household.world
     world.firewalls = draw_firewalls(seed, names)
     world.note(f"seed {seed}: {truth}" + (f"; {world.firewalls}" if world.firewalls is not None else ""))
-    try:
+    with world.running():
         for name in names[1:]:
             household.wait(rng.choice((1.0, 10.0)))
             household.start(name)
@@ -156,15 +153,7 @@ def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -
         truth.slowdowns.clear()
         if world.firewalls is not None:
             _reconnect(household)
-        settled_s = household.settle()
-    except Exception as error:  # an exception in a state machine is a failure like any other
-        log = "\n".join(world.log[:1] + world.log[1:][-LOG_LINES:])
-        what = str(error) if isinstance(error, AssertionError) else f"{type(error).__name__}: {error}"
-        replay = f"replay: meshmoe sim --lifecycle --seed {seed} --verbose"
-        raise InvariantError(f"{what}\nat {world.clock.now:.3f} s; {replay}\n{log}") from error
-    counts = {name: count for name, count in world.counts.items() if count and name != "complete"}
-    experts = len(world.expert_bytes)
-    return Outcome(seed, len(names), experts, counts, {"mesh": settled_s}, world.clock.now, world.network.carried, [])
+        return world.outcome(mesh=household.settle())
 
 
 def _reconnect(household: Household) -> None:
@@ -173,7 +162,7 @@ def _reconnect(household: Household) -> None:
     for name in world.machines:
         deadline_s = world.clock.now + _SETTLE_S_MAX
         while name in world.nodes and world.nodes[name].alive and world.nodes[name].phase in ("leaving", "parting"):
-            household.wait(2.0)
+            household.wait(_STEP_S)
             if world.clock.now > deadline_s:
                 raise InvariantError(f"{name} does not finish leaving")
         if name not in world.nodes or not world.nodes[name].alive:

@@ -11,7 +11,7 @@ from typing import Protocol
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
-from meshmoe.lab.sim.process import Alarm, Process
+from meshmoe.lab.sim.protocols.process import Alarm, Process
 from meshmoe.mesh.custody.events import (
     Adopted,
     CustodyEffect,
@@ -28,7 +28,7 @@ from meshmoe.mesh.custody.events import (
     Released,
 )
 from meshmoe.mesh.custody.machine import CustodyMachine
-from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.messages import Value
 from meshmoe.mesh.membership.events import Send, Tick
 from meshmoe.network.transfers.credit import CREDIT
 from meshmoe.transport.messages import CHUNK_BYTES
@@ -78,8 +78,8 @@ class CustodySurroundings(Protocol):
     def request(self, piece: Piece) -> None:
         """Ask a peer for a piece, and call `CustodyPart.answered` with the outcome."""
 
-    def publish_claims(self, claims: tuple[Claims, ...]) -> None:
-        """Publish this node's custody claims."""
+    def publish(self, *values: Value) -> None:
+        """Publish values about this node."""
 
     def publish_memory(self) -> None:
         """Publish which experts are resident."""
@@ -177,7 +177,7 @@ class CustodyPart:
         node = self._node
         match effect:
             case PublishClaims(claims=claims):
-                node.publish_claims(claims)
+                node.publish(*claims)
             case Send(peer=peer, message=message):
                 node.send(peer, message, must_be_connected=False)
             case Intake():

@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.lab.sim.checker import Checker
-from meshmoe.lab.sim.custody import Disk
-from meshmoe.lab.sim.process import Weather
-from meshmoe.lab.sim.world import SimNode, World
+from meshmoe.lab.sim.protocols.process import Weather
+from meshmoe.lab.sim.protocols.weights.checker import Checker
+from meshmoe.lab.sim.protocols.weights.custody import Disk
+from meshmoe.lab.sim.protocols.weights.world import WeightsNode, WeightsWorld
 from meshmoe.mesh.custody.context import DEFAULT
 from meshmoe.mesh.custody.events import Planned, Want
 from meshmoe.mesh.custody.guardians import planned_slots
 
-LOOK_S = 0.25
+_LOOK_S = 0.25
 """The interval between full invariant checks."""
 
 _STAYING_MIN = 2
 """The minimum number of nodes that are running and not leaving. If all left at once, no node would remember the mesh,
 and re-forming it would depend on the addresses given to ``--peer`` rather than on the state machines."""
 
-SHARE = 0.2
+_NEW_PLAN_SHARE = 0.2
 """The share of events that are a new plan, in seeds with random plans."""
 
 _HEARS = 0.8
@@ -102,18 +101,17 @@ class Plans:
     """Hands out arbitrary random plans, because custody must stay safe under any plan.
 
     Every expert gets a holder and some get copies, within each node's budget and with one slot kept free. A node may
-    miss a new plan. In other seeds the nodes run the real planner (`meshmoe.lab.sim.parts.PlannerPart`).
+    miss a new plan. In other seeds the nodes run the real planner.
     """
 
-    def __init__(self, world: World, rng: Random) -> None:
-        self.counts: Counter[str] = Counter()
+    def __init__(self, world: WeightsWorld, rng: Random) -> None:
         self._world = world
         self._rng = rng
         self._dealt_to: frozenset[tuple[NodeId, int]] = frozenset()
 
     def maybe_deal(self) -> None:
         """Called for each event. Occasionally hands out a new plan."""
-        if self._rng.random() < SHARE:
+        if self._rng.random() < _NEW_PLAN_SHARE:
             nodes = self._serving()
             some = [node for node in nodes if self._rng.random() < _HEARS]
             self._deal(nodes, some, none=self._rng.random() < _FORGETS)
@@ -127,20 +125,20 @@ class Plans:
             self._world.last_change_s = self._world.clock.now
             self._deal(nodes, nodes, none=False)
 
-    def _serving(self) -> list[SimNode]:
+    def _serving(self) -> list[WeightsNode]:
         living = self._world.living()
         return [node for node in living if node.phase == "serving" and node.custody is not None]
 
-    def _deal(self, nodes: list[SimNode], to: list[SimNode], *, none: bool) -> None:
+    def _deal(self, nodes: list[WeightsNode], to: list[WeightsNode], *, none: bool) -> None:
         held = {} if none else _by_node(self._plan(nodes))
-        self.counts["plans"] += 1
+        self._world.counts["plans"] += 1
         self._world.note(f"a new plan reaches {', '.join(node.name for node in to) or 'nobody'}")
         for node in to:
             assert node.custody is not None
             node.custody.feed(Planned(held))
             node.custody.feed(Want(held.get(node.name, NO_EXPERTS)))
 
-    def _plan(self, nodes: list[SimNode]) -> dict[ExpertId, tuple[NodeId, ...]]:
+    def _plan(self, nodes: list[WeightsNode]) -> dict[ExpertId, tuple[NodeId, ...]]:
         """Choose random owners and copies within the nodes' capacities."""
         rng = self._rng
         sizes = self._world.expert_bytes
@@ -166,7 +164,7 @@ class Plans:
 class Chaos:
     """Injects random faults into a world."""
 
-    def __init__(self, world: World, checker: Checker, rates: FaultRates, rng: Random) -> None:
+    def __init__(self, world: WeightsWorld, checker: Checker, rates: FaultRates, rng: Random) -> None:
         """Create a fault injector.
 
         Args:
@@ -175,7 +173,6 @@ class Chaos:
             rates: The fault rates.
             rng: Chooses the faults and their times. It is separate from the world's, so each can be varied alone.
         """
-        self.counts: Counter[str] = Counter()
         self.plans: Plans | None = None
         """The source of random plans, in seeds that have them."""
         self.down: dict[NodeId, Disk] = {}
@@ -207,9 +204,8 @@ class Chaos:
         end_s = world.clock.now + duration_s
         next_s = world.clock.now
         while world.clock.now < end_s:
-            world.clock.run_until(min(world.clock.now + LOOK_S, end_s))
+            world.run_until(min(world.clock.now + _LOOK_S, end_s))
             self._collect_left()
-            self._checker.look()
             if world.clock.now >= next_s:
                 next_s = world.clock.now + rng.expovariate(1.0 / rates.event_gap_s)
                 kind = rng.choices(list(rates.weights), list(rates.weights.values()))[0]
@@ -220,19 +216,14 @@ class Chaos:
     def heal(self) -> None:
         """End all faults. Most stopped nodes are restarted, and nodes that are leaving continue to leave."""
         world = self._world
-        world.note("all is healed")
-        world.network.heal()
         world.damage = 0.0
         self._collect_left()
-        for node in world.living():
-            node.process.lag_s = 0.0
-            node.process.resume()
+        world.heal()
         for name in sorted(self.down):
             if self._rng.random() < self._rates.stays_down and len(self.down) + len(world.living()) > 2:
                 world.note(f"{name} stays down")
                 del self.down[name]
         self.restart_all()
-        self._checker.adopted.clear()
         if self._moved:
             for node in world.living():
                 if node.custody is not None:
@@ -241,8 +232,7 @@ class Chaos:
             self.plans.keep_up()
         elif world.plans:
             for node in world.living():
-                if node.placement is not None:
-                    node.placement.follow()
+                node.follow_plan()
         elif self._rates.wants_plan:
             self._want_plan()
         else:
@@ -275,7 +265,7 @@ class Chaos:
         within = self._checker.may_crash(victim)
         if not within and not self._rates.beyond:
             return
-        self.counts["crashes" if within else "crashes beyond"] += 1
+        self._world.counts["crashes" if within else "crashes beyond"] += 1
         if not within and victim.custody is not None:
             self._checker.forgive(victim.custody.machine.custody)
         world.crash(victim)
@@ -284,7 +274,7 @@ class Chaos:
 
     def _restart(self) -> None:
         if self.down:
-            self.counts["restarts"] += 1
+            self._world.counts["restarts"] += 1
             name = self._rng.choice(sorted(self.down))
             self._world.start(name, self.down.pop(name), moves=self._rng.random() < self._rates.moves)
 
@@ -296,7 +286,7 @@ class Chaos:
             node = self._someone()
             if node is not None:
                 self._moved[self._rng.choice(sorted(self._world.expert_bytes))] = (node.name,)
-        self.counts["moves"] += 1
+        self._world.counts["moves"] += 1
         for node in self._able():
             if node.custody is not None and self._rng.random() < _HEARS:
                 node.custody.feed(Planned(_by_node(self._moved)))
@@ -311,53 +301,46 @@ class Chaos:
     def _leave(self) -> None:
         node = self._someone()
         if node is not None and len(self._able()) > _STAYING_MIN:
-            self.counts["leaves"] += 1
+            self._world.counts["leaves"] += 1
             self._world.note(f"{node.name} is leaving")
             node.leave()
 
     def _split(self) -> None:
-        world = self._world
         rng = self._rng
-        self.counts["splits"] += 1
         # Usually long enough for each side to declare the other dead and repair its missing experts.
         duration_s = rng.choice((2.0, 8.0, 15.0)) * rng.uniform(0.5, 1.5)
-        one_way = rng.random() < self._rates.one_way
-        world.network.split(sorted(world.machines), world.clock.now + duration_s, one_way=one_way)
-        world.note(f"the network is split for {duration_s:.1f} s{', in one direction' if one_way else ''}")
+        self._world.split(duration_s, one_way=rng.random() < self._rates.one_way)
 
     def _clog(self) -> None:
         sender, receiver = self._rng.sample(sorted(self._world.machines), 2)
         duration_s = self._rng.uniform(0.5, 15.0)
-        self.counts["clogs"] += 1
+        self._world.counts["clogs"] += 1
         self._world.note(f"{sender} to {receiver} is clogged for {duration_s:.1f} s")
         self._world.network.clog((sender, receiver), self._world.clock.now + duration_s)
 
     def _pause(self) -> None:
         node = self._someone()
         if node is not None:
-            duration_s = self._rng.choice((0.5, 3.0, 12.0)) * self._rng.uniform(0.5, 1.5)
-            self.counts["pauses"] += 1
-            self._world.note(f"{node.name} is paused for {duration_s:.1f} s")
-            node.process.pause(duration_s)
+            self._world.pause(node, self._rng.choice((0.5, 3.0, 12.0)) * self._rng.uniform(0.5, 1.5))
 
     def _slow(self) -> None:
         node = self._someone()
         if node is not None:
             node.process.lag_s = self._rng.choice((0.0, 0.05, 0.4))
-            self.counts["slow"] += 1
+            self._world.counts["slow"] += 1
             self._world.note(f"{node.name} handles everything {node.process.lag_s} s late")
 
-    def _victim(self) -> SimNode | None:
+    def _victim(self) -> WeightsNode | None:
         """Pick a node to crash. Half of the time it is one whose claim is being checked, when a crash matters most."""
         asked = {peer for node in self._world.living() if node.custody for peer in node.custody.machine.asked}
         asked_able = [node for node in self._able() if node.name in asked]
         return self._rng.choice(asked_able) if asked_able and self._rng.random() < 0.5 else self._someone()
 
-    def _someone(self) -> SimNode | None:
+    def _someone(self) -> WeightsNode | None:
         able = self._able()
         return self._rng.choice(able) if able else None
 
-    def _able(self) -> list[SimNode]:
+    def _able(self) -> list[WeightsNode]:
         """Return the nodes that are running and not leaving."""
         living = self._world.living()
         return [node for node in living if not node.process.paused and node.phase not in ("leaving", "parting")]

@@ -7,19 +7,18 @@ can crash without breaking S1's assumption. Experts affected by crashes beyond t
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertMap, ExpertSet, union
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Message
-from meshmoe.lab.sim.world import SimNode, Watcher, World
+from meshmoe.lab.sim import InvariantError
+from meshmoe.lab.sim.protocols.weights.world import Watcher, WeightsNode, WeightsWorld
 from meshmoe.mesh.custody.context import DEFAULT
 from meshmoe.mesh.custody.events import Adopted, CustodyEffect, Drop, Intake, PublishClaims
 from meshmoe.mesh.custody.messages import ClaimAnswer
 from meshmoe.mesh.custody.rule import SLOTS_MAX, claim_of
 from meshmoe.mesh.custody.stamps import stamps_in
-from meshmoe.mesh.gossip.messages import GossipDelta, GossipPush
-from meshmoe.mesh.membership.events import MemberDead, MemberLeft, MemberSuspect, Send
+from meshmoe.mesh.membership.events import Send
 
 _WINDOW_S = DEFAULT.ask_timeout_s / 0.9
 """The time after which outstanding claim queries have expired, even on the slowest clock."""
@@ -28,19 +27,11 @@ _CLAIMS_EVERY = 4
 """Claims are compared only at every n-th check. The comparison is slow, and a violation stays visible."""
 
 
-class InvariantError(AssertionError):
-    """An invariant does not hold; the message names it."""
-
-
 class Checker(Watcher):
     """Checks the invariants of one world."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WeightsWorld) -> None:
         world.watcher = self
-        self.is_calm = False
-        """Set once the mesh has settled without faults. From then on, no node may be suspected."""
-        self.adopted: Counter[NodeId] = Counter()
-        """How often each node has become custodian of an expert."""
         self._world = world
         self._looks = 0
         self._kept = NO_EXPERTS
@@ -51,12 +42,10 @@ class Checker(Watcher):
         """The last published epochs, by node, disk and slot."""
         self._seen = defaultdict[tuple[NodeId, int, int], ExpertMap[int]](ExpertMap)
         """The epochs that were last found in the records, by node, generation and slot."""
-        self._written: dict[tuple[str, int, str, int], bytes | None] = {}
-        self._farewells: set[tuple[NodeId, int]] = set()
 
     # -- node actions ------------------------------------------------------------
 
-    def effect(self, node: SimNode, effect: CustodyEffect) -> None:
+    def effect(self, node: WeightsNode, effect: CustodyEffect) -> None:
         """Check a custody effect before it is carried out."""
         assert node.custody is not None
         resident = node.custody.resident
@@ -78,42 +67,21 @@ class Checker(Watcher):
                 if promised := experts & node.custody.machine.custody:
                     raise InvariantError(f"S1: {node.name} drops {promised}, which it has promised")
             case Adopted(experts=experts):
-                self.adopted[node.name] += len(experts)
+                self._world.counts["custody moves"] += len(experts)
             case Intake(experts=experts):
                 if twice := experts & node.custody.memory:
                     raise InvariantError(f"S3: {node.name} loads {twice} twice")
 
-    def news(self, node: SimNode, effect: object) -> None:
-        """Check a membership change that a node reports."""
-        if isinstance(effect, MemberLeft):
-            node_run = (effect.member.node, effect.member.generation)
-            if node_run not in self._farewells:
-                raise InvariantError(f"membership: {node.name} believes that {node_run[0]} has left, which it has not")
-        if self.is_calm and isinstance(effect, MemberDead | MemberSuspect):
-            raise InvariantError(f"membership: {node.name} accuses {effect.member.node}, and nothing is wrong")
-
-    def message(self, message: Message) -> None:
-        """Check a message for S5: an entry has one writer, so each version of it has one value."""
-        if isinstance(message, GossipPush | GossipDelta):
-            for delta in message.deltas:
-                for entry in delta.entries:
-                    version = (delta.node, delta.generation, entry.key, entry.version)
-                    if self._written.setdefault(version, entry.value) != entry.value:
-                        raise InvariantError(f"S5: two values of {entry.key} of {delta.node}, version {entry.version}")
-
-    def yielded(self, node: SimNode) -> None:
-        """Fail: a node is giving up its name to a newer generation, which cannot exist in the simulation."""
-        raise InvariantError(f"membership: {node.name} is told to yield to a newer generation, but there is none")
-
-    def has_ended(self, node: SimNode, custody: ExpertSet) -> None:
+    def has_ended(self, node: WeightsNode) -> None:
         """Record that a custodian crashed or left. Experts that it reported as not handed over lose their guarantee."""
-        self._hit_s.put(custody, self._world.clock.now)
+        if node.custody is not None and node.phase != "gone":
+            self._hit_s.put(node.custody.machine.custody, self._world.clock.now)
         self._kept -= ExpertSet.of(expert for expert, _ in node.kept) - self._covered()
         self.coverage()
 
     # -- state ------------------------------------------------------------
 
-    def custody_changed(self, node: SimNode) -> None:
+    def custody_changed(self, node: WeightsNode) -> None:
         """A node has made or released claims."""
         assert node.custody is not None
         self._keep(node.custody.machine.custody)
@@ -133,13 +101,13 @@ class Checker(Watcher):
     def _keep(self, experts: ExpertSet) -> None:
         self._kept |= experts - _from_on(self._forgiven_until_s, self._world.clock.now)
 
-    def _memory(self, node: SimNode) -> None:
+    def _memory(self, node: WeightsNode) -> None:
         assert node.custody is not None
         used_bytes = self._world.sizes.bytes_of(node.custody.memory)
         if max(used_bytes, node.custody.machine.context.memory.taken_bytes) > node.limit_bytes:
             raise InvariantError(f"S3: {node.name} uses {used_bytes} of {node.limit_bytes} bytes")
 
-    def _claims_seen(self, node: SimNode) -> None:
+    def _claims_seen(self, node: WeightsNode) -> None:
         assert node.custody is not None
         for record, experts in node.custody.machine.context.book.records(self._world.sizes.experts):
             for slot, seen in enumerate(record.seen):
@@ -165,11 +133,7 @@ class Checker(Watcher):
         self._kept -= experts
         self._forgiven_until_s.put(experts, self._world.clock.now + _WINDOW_S)
 
-    def says_farewell(self, node: SimNode) -> None:
-        """Record that a node has begun to announce its departure."""
-        self._farewells.add((node.name, node.generation))
-
-    def may_crash(self, victim: SimNode) -> bool:
+    def may_crash(self, victim: WeightsNode) -> bool:
         """Whether every expert of the victim keeps a custodian by the custody rule."""
         if victim.custody is None:
             return True

@@ -1,6 +1,6 @@
 """Nodes of the simulated mesh that serve requests, so that all rules for moving weights act together.
 
-A `ServingNode` adds to the protocols of `SimNode` what a real node decides while it serves: its budget for paging,
+A `ServingNode` adds to a `WeightsNode` what a real node decides while it serves: its budget for paging,
 experts on demand, the pace of transfers, the signal that weights move, its routes and its group. A real node's code
 makes each of these decisions, in virtual time. Tokens are not computed. A node's measurements come from its true
 speeds, and are disturbed whenever weights really move.
@@ -9,7 +9,6 @@ speeds, and are disturbed whenever weights really move.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -20,17 +19,17 @@ from msgspec.structs import replace
 from meshmoe.core.expert_sets import ExpertSet, ExpertSizes, union
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.lab.sim import world as protocols
-from meshmoe.lab.sim.custody import Disk, Piece
-from meshmoe.lab.sim.drivers import Drivers
-from meshmoe.lab.sim.parts import PlannerPart
-from meshmoe.lab.sim.process import Weather
-from meshmoe.lab.sim.world import SimNode, World
+from meshmoe.lab.sim.protocols.process import Weather
+from meshmoe.lab.sim.protocols.weights import world as weights
+from meshmoe.lab.sim.protocols.weights.custody import Disk, Piece
+from meshmoe.lab.sim.protocols.weights.drivers import Drivers
+from meshmoe.lab.sim.protocols.weights.planner import PlannerPart
+from meshmoe.lab.sim.protocols.weights.world import WeightsNode, WeightsWorld
+from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
 from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
-from meshmoe.mesh.placement.events import Follow
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.slowdown import Slowdown
@@ -72,28 +71,26 @@ class Truth:
     noise: float = 0.1
 
 
-class ServingWorld(World):
+class ServingWorld(WeightsWorld):
     """A world of `ServingNode`.
 
     Attributes:
         model: The sizes of the served model.
         truth: The machines and the workload.
         received_bytes: The weights that each node has received.
-        counts: How often each noteworthy event has happened.
-        planned_s: The last time at which a plan changed.
         stalled_s: For how long requests have waited for experts.
+        was_complete: Whether every expert has been resident since the mesh started.
         last_plans, settled: What each node resumes when it restarts.
     """
 
-    def __init__(self, rng: Random, model: ModelBytes, truth: Truth, say: Callable[[str], None] | None = None) -> None:
-        machines = {name: protocols.Machine(one.memory_bytes, 1.0, 0.0) for name, one in truth.machines.items()}
-        super().__init__(rng, {}, machines, say=say)
+    def __init__(self, rng: Random, model: ModelBytes, truth: Truth, say: Say = None) -> None:
+        machines = {name: weights.Machine(one.memory_bytes, 1.0, 0.0) for name, one in truth.machines.items()}
+        super().__init__(rng, {}, machines, say)
         self.network.weather = Weather(rate_bytes_per_s=_LINK[1])
         self.truth = truth
         self.received_bytes = Counter[NodeId]()
-        self.counts = Counter[str]()
-        self.planned_s = 0.0
         self.stalled_s = 0.0
+        self.was_complete = False
         self.last_plans: dict[NodeId, Mask] = {}
         self.settled: dict[NodeId, PlannerSnapshot | None] = {}
         self.use_model(model)
@@ -133,11 +130,11 @@ class ServingWorld(World):
         used.update(one for leader in used & nodes.keys() for one in nodes[leader].grouping.members)
         return name in used and self.clock.now // _BUSY_S % 2 == 0
 
-    def _new_node(self, name: NodeId, generation: int, endpoints: Endpoints, disk: Disk) -> SimNode:
+    def _new_node(self, name: NodeId, generation: int, endpoints: Endpoints, disk: Disk) -> WeightsNode:
         return ServingNode(self, name, generation, endpoints, disk)
 
 
-class ServingNode(SimNode):
+class ServingNode(WeightsNode):
     """One process run of a node that serves requests.
 
     Attributes:
@@ -163,14 +160,16 @@ class ServingNode(SimNode):
         self._slowdown = Slowdown()
         self.use = OwnUse()
         self._sample_due_s = 0.0
-        super().__init__(world, name, generation, endpoints, self._machine.memory_bytes, disk, 1.0)
-        self.observer = MeshObserver(name, world.model, self.mesh.gossip.view, self._link, lambda: self.process.now_s)
+        super().__init__(
+            world, name, generation, endpoints, disk, weights.Machine(self._machine.memory_bytes, 1.0, 0.0)
+        )
+        self.observer = MeshObserver(name, world.model, self.gossip.view, self._link, lambda: self.process.now_s)
         self.grouping = Drivers(self, world.model, _LINK, world.drivers, world.counts, world.note)
         self.router = self.grouping.routes.router
 
     @property
     def limit_bytes(self) -> int:
-        """See `SimNode.limit_bytes`."""
+        """See `WeightsNode.limit_bytes`."""
         return self.capacity_bytes if self._inputs is None else self._inputs.budget.pool_bytes
 
     @property
@@ -202,8 +201,7 @@ class ServingNode(SimNode):
         self.custody.is_held = True
         last = self.world.last_plans.get(self.name)
         before = None if last is None else self.world.settled.get(self.name)
-        self.placement = PlannerPart(self.process, self, self.name, self.generation, self.world.model, last, before)
-        self.placement.on_follow = self._take_plans
+        self.placement = PlannerPart(self, self.world.model, self._publish_plan, self.follow_plan, last, before)
         self.process.after(1.0, self._step)
 
     def _info(self) -> NodeInfo:
@@ -225,25 +223,24 @@ class ServingNode(SimNode):
             super()._load(), loading_bytes=loading_bytes, prompt_tokens=lengths[0], response_tokens=lengths[1]
         )
 
-    def publish_plan(self, plan: Plan) -> None:
-        """See `SimNode.publish_plan`."""
+    def _publish_plan(self, plan: Plan) -> None:
         assert self.placement is not None
         held = self.placement.planner.held
         if not np.array_equal(held, self.world.last_plans.get(self.name, ())):
-            self.world.planned_s = self.world.clock.now
             self.world.counts["plans"] += 1
             self.world.counts["paging plans"] += int(self.world.model.expert_bytes[held].sum() > self.capacity_bytes)
             self.world.note(f"{self.name} plans {held.sum(axis=1).tolist()} experts")
         self.world.last_plans[self.name] = held
-        super().publish_plan(plan)
+        self.publish(plan)
 
-    def _take_plans(self, planned: Follow) -> None:
-        assert self.custody is not None and self._inputs is not None
+    def follow_plan(self) -> None:
+        """See `WeightsNode.follow_plan`."""
+        assert self.custody is not None and self._inputs is not None and self.placement is not None
         self.custody.is_held = False
-        self._inputs.take_plans(planned.held)
+        self._inputs.take_plans(self.placement.held)
 
     def custody_handled(self) -> None:
-        """See `SimNode.custody_handled`."""
+        """See `WeightsNode.custody_handled`."""
         assert self._inputs is not None
         memory = self._inputs.machine.context.memory
         self._inputs.budget.admit(memory)
@@ -294,15 +291,15 @@ class ServingNode(SimNode):
             assert self.use.calls is not None
             rows_per_s = 10 * (1 + world.truth.lengths[0] / world.truth.lengths[1])
             rates = count_calls(world.model, self.use.calls) * rows_per_s / len(self.use.calls)
-            self.mesh.publish(*(Demand.of(layer, own.tolist()) for layer, own in enumerate(rates)))
+            self.publish(*(Demand.of(layer, own.tolist()) for layer, own in enumerate(rates)))
         self.grouping.update_routes()
         resident = union(node.custody.resident for node in world.serving().values() if node.custody)
         lacking = (world.sizes.experts - resident).first(world.model.top_k)
-        if lacking and world.counts["complete"]:
+        if lacking and world.was_complete:
             world.stalled_s += 1.0
             self._inputs.take_needs(lacking, self.process.now_s)
             world.counts["needs"] += 1
-        world.counts["complete"] = int(not lacking or world.counts["complete"] > 0)
+        world.was_complete |= not lacking
 
     def _plan(self) -> None:
         assert self.placement is not None
@@ -331,8 +328,8 @@ class ServingNode(SimNode):
         readers = self._source_readers.get(piece.peer, 0)
         return weights_share(is_needed=is_needed, decodes=self.should_delay(experts), source_readers=readers)
 
-    def serve(self, asker: SimNode, piece: Piece) -> None:
-        """See `SimNode.serve`. The piece tells its receiver whether to yield."""
+    def serve(self, asker: WeightsNode, piece: Piece) -> None:
+        """See `WeightsNode.serve`. The piece tells its receiver whether to yield."""
         assert isinstance(asker, ServingNode)
         yields = self.should_delay(piece.intake.experts)
         asker._source_readers[self.name] = self._readers.count(asker.name, self.process.now_s, yields=yields)
@@ -355,7 +352,7 @@ class ServingNode(SimNode):
         super().request(piece)
 
     def answered(self, piece: Piece, *, has_arrived: bool) -> None:
-        """See `SimNode.answered`."""
+        """See `WeightsNode.answered`."""
         self.world.received_bytes[self.name] += piece.length if has_arrived else 0
         now_s = self.world.clock.now
         began_s = self._turns.pop(piece, None)

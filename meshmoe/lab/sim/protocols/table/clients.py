@@ -1,4 +1,4 @@
-"""The models and the requests of the table's simulator."""
+"""The models and the requests of the table's scenarios."""
 
 from __future__ import annotations
 

@@ -1,20 +1,18 @@
-"""The world of the table's simulator: what users and machines do, and the oracle that judges the outcome."""
+"""The scenarios of the table: what users and machines do, and the oracle that judges the outcome."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import partial
 
 from meshmoe.core.errors import NotReadyError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Endpoints
-from meshmoe.lab.sim.checker import InvariantError
-from meshmoe.lab.sim.process import Weather
-from meshmoe.lab.sim.table.clients import LOCAL_MODELS, SEARCH_MODELS, STALLED, Client, LocalModel, key_of
-from meshmoe.lab.sim.table.node import TableNode
-from meshmoe.lab.sim.table.switching import (
+from meshmoe.lab.sim import InvariantError, Outcome
+from meshmoe.lab.sim.protocols.process import Weather
+from meshmoe.lab.sim.protocols.table.clients import LOCAL_MODELS, SEARCH_MODELS, STALLED, Client, LocalModel, key_of
+from meshmoe.lab.sim.protocols.table.node import TableMesh, TableNode
+from meshmoe.lab.sim.protocols.table.switching import (
     BROKEN,
     EXPERTS,
     FIRST,
@@ -23,9 +21,8 @@ from meshmoe.lab.sim.table.switching import (
     SMALL,
     STEP_S,
     Disk,
-    SwitchNode,
-    SwitchWorld,
 )
+from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.switching.machine import SwitchMachine
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.switching.shares import share_of
@@ -47,45 +44,16 @@ _NODES_MAX = 4
 _MODELS = {key_of(model): model for model in (FIRST, SMALL)}
 
 
-class _World(SwitchWorld):
-    """A mesh whose nodes keep their shared model in use. It implements `meshmoe.lab.sim.table.node.World`."""
-
-    may_sleep = False
-
-    def __init__(self, seed: int, table: type[ModelTable], machine: type[SwitchMachine], nodes: int = 0) -> None:
-        self.table = table
-        self.is_calm = False
-        self.is_slow = False
-        self.hosts: dict[NodeId, TableNode] = {}
-        self.deleted: set[tuple[NodeId, ModelKey]] = set()
-        self.clients: set[Client] = set()
-        super().__init__(seed, machine, nodes)
-
-    def new_node(self, name: NodeId) -> SwitchNode:
-        """Start a process of a node."""
-        self.hosts[name] = TableNode(self, self, name)
-        return self.hosts[name]
-
-    def may_refuse(self, client: Client, model: ModelKey) -> bool:
-        """Judge no request."""
-        return True
-
-    def remove(self, name: NodeId) -> None:
-        """End a node for good."""
-        self.nodes.pop(name).process.end()
-        del self.hosts[name]
-
-
-class TableWorld(_World):
+class TableWorld(TableMesh):
     """A mesh whose nodes open and close their models for clients."""
 
     may_sleep = True
 
-    def __init__(self, seed: int, table: type[ModelTable]) -> None:
+    def __init__(self, seed: int, say: Say, table: type[ModelTable]) -> None:
+        super().__init__(seed, say, SwitchMachine, table)
         self._crashed: set[tuple[NodeId, ModelKey]] = set()
-        super().__init__(seed, table, SwitchMachine, nodes=1 + seed % _NODES_MAX)
 
-    def equip(self, names: Sequence[NodeId]) -> None:
+    def _equip(self, names: Sequence[NodeId]) -> None:
         """Give the nodes enough capacity together, and each only its share of the experts."""
         while sum(self.capacities.values()) < FIRST.expert_bytes_total:
             self.capacities = {name: self.rng.choice((40, 70, 130)) for name in names}
@@ -97,7 +65,7 @@ class TableWorld(_World):
         super().use(name, model if model == FIRST else SMALL)
 
     def _staying(self) -> list[TableNode]:
-        return [node for _, node in sorted(self.hosts.items()) if node.process.alive and not node.is_leaving]
+        return [node for _, node in sorted(self.nodes.items()) if node.alive and not node.is_leaving]
 
     # -- the oracle ----------------------------------------------------------------------------------------------------
 
@@ -112,28 +80,26 @@ class TableWorld(_World):
         if client not in self.clients:
             return True
         if isinstance(model, LocalModel):
-            return model.size_bytes > self.hosts[client.node].memory_bytes or (client.node, model) in self.deleted
+            return model.size_bytes > self.nodes[client.node].memory_bytes or (client.node, model) in self.deleted
         assert isinstance(model, events.SharedModel)
-        return not self.can_serve(_MODELS[model], [node for node in self.hosts.values() if node.process.alive])
+        return not self.can_serve(_MODELS[model], [node for node in self.nodes.values() if node.alive])
 
-    def _check_status(self) -> None:
+    def look(self) -> None:
         """Compare each status with the oracle. A node that starts, or follows a user's switch, may not know yet."""
-        running = [node for node in self.hosts.values() if node.process.alive]
+        if not self.is_calm:
+            return
+        running = [node for node in self.nodes.values() if node.alive]
         for node in self._staying():
             refusal = node.refusal()
             if isinstance(refusal, NotReadyError) and node.table.shared.mesh.is_loading:
                 continue
             if (refusal is None) != self.can_serve(_MODELS[node.current], running):
-                raise InvariantError(f"{node.name} at {self.clock.now:.3f} s: the status is wrong: {refusal}")
-            self.stages["ready" if refusal is None else "not ready"] += 1
+                raise InvariantError(f"{node.name}: the status is wrong: {refusal}")
+            self.counts["ready" if refusal is None else "not ready"] += 1
 
     def pass_time(self, duration_s: float) -> None:
         """Run, and check the status and that no request has waited for too long."""
-        until_s = self.clock.now + duration_s
-        while self.clock.now < until_s:
-            self.clock.run_until(min(until_s, self.clock.now + STEP_S))
-            if self.is_calm:
-                self._check_status()
+        self.wait(duration_s, STEP_S)
         if late := [client for client in self.clients if self.clock.now - client.asked_s > _WAIT_S_MAX]:
             raise InvariantError(f"a request is not served: {min(late, key=lambda client: client.asked_s)}")
 
@@ -195,7 +161,7 @@ class TableWorld(_World):
         self, node: TableNode, model: ModelKey | None, *, is_forwarded: bool = False, keep_alive_s: float | None = None
     ) -> None:
         """Send a request to a node. The oracle judges it if the faults have ended, and the node can answer."""
-        if not node.process.alive or node.is_leaving:
+        if not node.alive or node.is_leaving:
             return
         if keep_alive_s is None:
             keep_alive_s = self.rng.choice((None, None, None, 0.0, 5.0))
@@ -258,11 +224,11 @@ class TableWorld(_World):
                 self.pass_time(5.0)
             case "restart":
                 self.restart_one()
-        node = self.hosts[node.name]
+        node = self.nodes[node.name]
         claimed = node.claimed_context()
         if claimed > (context := self.answer(node, node.current).context) > 0:
             raise InvariantError(f"the status claims a context of {claimed}, and a request gets {context}")
-        self.stages["context known" if claimed else "context unknown"] += 1
+        self.counts["context known" if claimed else "context unknown"] += 1
 
     def keep_alive_for_ever(self) -> None:
         """Ask for one shared model with an endless keep-alive time, and then for the other, which must not get it."""
@@ -279,12 +245,12 @@ class TableWorld(_World):
 
     def wake_and_settle(self) -> None:
         """Keep the shared model in use until all nodes serve it together."""
-        for node in self.hosts.values():
+        for node in self.nodes.values():
             node.is_kept = True
         self.clock.run_until(self.clock.now + 30 * STEP_S)
-        self.settle()
+        self.agreed_ledger()
         self.clock.run_until(self.clock.now + 10.0)
-        for node in self.hosts.values():
+        for node in self.nodes.values():
             node.is_kept = False
 
     def share_other_model(self) -> None:
@@ -299,12 +265,11 @@ class TableWorld(_World):
         """Add a node that has no files, unless the mesh is full."""
         if len(self.nodes) >= _NODES_MAX:
             return
-        name = NodeId(f"n{len(self.endpoints)}")
-        self.endpoints[name] = Endpoints("10.0.0.1", 1024 + len(self.endpoints))
+        name = NodeId(f"n{len(self.disks)}")
         self.capacities[name] = 70
         self.disks[name] = Disk(self._staying()[0].machine.ledger)
-        self.nodes[name] = self.new_node(name)
-        self.stages["joined"] += 1
+        self.start(name)
+        self.counts["joined"] += 1
 
     def leave(self) -> None:
         """Have a node leave, if the others have the capacity for every shared model."""
@@ -318,26 +283,26 @@ class TableWorld(_World):
             for expert in sorted(experts):
                 self.rng.choice(rest).disk.weights.setdefault(digest, set()).add(expert)
         node.process.run(node.leave)
-        self.stages["left"] += 1
+        self.counts["left"] += 1
 
     def restart_one(self) -> None:
         """Restart a node's process, and wait until the others have noticed."""
         node = self.rng.choice(self._staying())
         self.is_calm = False
-        node.process.end()
+        self.crash(node)
         self.clock.after(1.0, partial(self.restart, node.name))
         self.pass_time(_DETECTION_S)
         self.is_calm = True
-        self.stages["restarted"] += 1
+        self.counts["restarted"] += 1
 
     def damage(self) -> None:
         """Switch a node off for good, or have it come back without some experts."""
         node = self.rng.choice(self._staying())
         self.is_calm = False
+        self.crash(node)
         if len(self.nodes) > 1 and self.rng.random() < 0.6:
-            self.remove(node.name)
+            del self.nodes[node.name]
         else:
-            node.process.end()
             for experts in node.disk.weights.values():
                 experts.difference_update(self.rng.sample(range(EXPERTS), 4))
             self.clock.after(1.0, partial(self.restart, node.name))
@@ -365,7 +330,7 @@ class TableWorld(_World):
         self.finish_requests()
 
 
-def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[str]:
+def run_table_seed(seed: int, say: Say = None, table: type[ModelTable] = ModelTable) -> Outcome:
     """Run one seed, and count what has happened, such as ``served``, ``refused``, ``turn`` and ``crashed``.
 
     Tests pass a faulty ``table`` to see it caught.
@@ -373,44 +338,52 @@ def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[s
     Raises:
         InvariantError: One of the properties in the package's docstring does not hold.
     """
-    world = TableWorld(seed, table)
-    world.run_with_clients(_FAULTS_S)
-    world.heal()
-    world.wake_and_settle()
-    world.run_healthy()
-    world.race_with_sleep()
-    world.keep_alive_for_ever()
-    world.require_rest()
-    world.search_documents()
-    world.check_context()
-    if world.rng.random() < 0.5:
+    world = TableWorld(seed, say, table)
+    with world.running():
+        world.form(1 + seed % _NODES_MAX)
+        world.run_with_clients(_FAULTS_S)
+        world.heal()
         world.wake_and_settle()
-    world.damage()
-    world.run_with_clients(_DAMAGED_S)
-    world.finish_requests()
-    world.require_rest()
-    return world.stages
+        world.run_healthy()
+        world.race_with_sleep()
+        world.keep_alive_for_ever()
+        world.require_rest()
+        world.search_documents()
+        world.check_context()
+        if world.rng.random() < 0.5:
+            world.wake_and_settle()
+        world.damage()
+        world.run_with_clients(_DAMAGED_S)
+        world.finish_requests()
+        world.require_rest()
+    return world.outcome()
 
 
 def run_switch_seed(
-    seed: int, machine: type[SwitchMachine] = SwitchMachine, table: type[ModelTable] = ModelTable
-) -> Counter[str]:
-    """Have users switch among good and bad models during faults. Returns how often a ledger entered each stage.
+    seed: int, say: Say = None, machine: type[SwitchMachine] = SwitchMachine, table: type[ModelTable] = ModelTable
+) -> Outcome:
+    """Have users switch among good and bad models during faults, and count how often a ledger enters each stage.
 
     Raises:
         InvariantError: One of the properties in the package's docstring does not hold.
     """
-    world = _World(seed, table, machine)
-    world.settle()
-    until_s = world.clock.now + _FAULTS_S
-    while world.clock.now < until_s:
-        world.inject_fault()
-        world.clock.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
-    world.heal()
-    before = world.settle().model or FIRST
-    model = world.rng.choice((FIRST, SMALL, LARGE, HUGE, BROKEN))
-    world.use(world.rng.choice(sorted(world.nodes)), model)
-    after = world.settle().model or FIRST
-    if after != (before if model in (HUGE, BROKEN) else model):
-        raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
-    return world.stages
+    world = TableMesh(seed, say, machine, table)
+    with world.running():
+        world.form(world.rng.randint(3, 5))
+        world.agreed_ledger()
+        until_s = world.clock.now + _FAULTS_S
+        while world.clock.now < until_s:
+            world.inject_fault()
+            world.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
+        world.heal()
+        before = world.agreed_ledger().model or FIRST
+        model = world.rng.choice((FIRST, SMALL, LARGE, HUGE, BROKEN))
+        world.use(world.rng.choice(sorted(world.nodes)), model)
+        ledger = world.agreed_ledger()
+        after = ledger.model or FIRST
+        expected = before if model in (HUGE, BROKEN) else model
+        # A request that has waited since an earlier switch may get its model's turn right after the last one.
+        has_turned = ledger.decided is not None and ledger.decided.is_turn and ledger.decided.previous == expected
+        if after != expected and not has_turned:
+            raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
+    return world.outcome()

@@ -15,12 +15,11 @@ import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.lab.sim.checker import Checker, InvariantError
-from meshmoe.lab.sim.custody import Disk
-from meshmoe.lab.sim.parts import PlannerPart, model_of
-from meshmoe.lab.sim.seed import custody_problem
-from meshmoe.lab.sim.world import Machine, SimNode, World
-from meshmoe.mesh.custody.events import Planned, Want
+from meshmoe.lab.sim.protocols.weights.checker import Checker
+from meshmoe.lab.sim.protocols.weights.custody import Disk
+from meshmoe.lab.sim.protocols.weights.liveness import custody_problem
+from meshmoe.lab.sim.protocols.weights.planner import PlannerPart, model_of
+from meshmoe.lab.sim.protocols.weights.world import Machine, WeightsNode, WeightsWorld
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
 from meshmoe.mesh.placement.cost.inputs import Link
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
@@ -73,43 +72,23 @@ class Cost(NamedTuple):
         )
 
 
-class _Node(SimNode):
+class _Node(WeightsNode):
     world: _World
+    view_s = _VIEW_S
 
-    def _begin(self) -> None:
-        self.phase = "serving"
-        self.placement = PlannerPart(self.process, self, self.name, self.generation, self.world.model)
-        self.mesh.on_view_change = self._view_changed
-        self._view_changed()
-        self._publish_info()
+    def _start_machines(self) -> None:
+        self.placement = PlannerPart(self, self.world.model, self.publish, self.follow_plan)
         if self.world.has_custody:
-            super()._begin()
+            super()._start_machines()
             assert self.custody is not None
             self.custody.batch_s = _VIEW_S
             self.custody.is_held = True  # as on a real node, until it has its first plan
-
-    def follow(self, event: Planned | Want) -> None:
-        if self.custody is not None:
-            self.custody.is_held = False
-        super().follow(event)
-
-    def _show_view(self) -> None:
-        if self.custody is not None:
-            super()._show_view()
-        else:
-            self._view_is_news = False
-            self._plan()
-
-    def _view_changed(self) -> None:
-        if not self._view_is_news:
-            self._view_is_news = True
-            self.process.after(_VIEW_S, self._show_view)
 
     def _link(self, peer: NodeId) -> Link | None:
         return _LINK
 
 
-class _World(World):
+class _World(WeightsWorld):
     def __init__(self, nodes: int, shape: tuple[int, int], seed: int, *, has_custody: bool) -> None:
         experts = {ExpertId(*place): _EXPERT_BYTES for place in np.ndindex(shape)}
         machine = Machine(int(max(_SHARE, 2.2 / nodes) * _EXPERT_BYTES * len(experts)), 1.0, 0.0)
@@ -118,12 +97,12 @@ class _World(World):
         self.model = model_of(experts)
         self.has_custody = has_custody
         self.sent = Counter[str]()
-        self._checker = Checker(self)
+        Checker(self)
 
-    def _new_node(self, name: NodeId, generation: int, endpoints: Endpoints, disk: Disk) -> SimNode:
-        return _Node(self, name, generation, endpoints, self.machines[name].capacity_bytes, disk, 1.0)
+    def _new_node(self, name: NodeId, generation: int, endpoints: Endpoints, disk: Disk) -> WeightsNode:
+        return _Node(self, name, generation, endpoints, disk, self.machines[name])
 
-    def carry(self, sender: SimNode, peer: NodeId, endpoints: Endpoints, message: Message) -> None:
+    def carry(self, sender: WeightsNode, peer: NodeId, endpoints: Endpoints, message: Message) -> None:
         super().carry(sender, peer, endpoints, message)
         if isinstance(message, GOSSIP_MESSAGES):
             self.sent["gossip bytes"] += self._last_packed.size_bytes
@@ -136,21 +115,22 @@ class _World(World):
         searches = self._searches()
         plans = {planner: planner.held for planner in self._planners() if planner.version}
         self.sent.clear()
-        change()
-        cost = None
-        while cost is None or self.clock.now < began_s + cost.settled_s + _REST_S:
-            self.clock.run_until(self.clock.now + 2.0)
-            self._checker.look()
-            passed_s = self.clock.now - began_s
-            if problem := self._problem():
-                cost = None
-                if passed_s > _SETTLE_S_MAX:
-                    raise InvariantError(f"{name}: {problem}")
-            elif cost is None:
+        cost = Cost(name, 0.0, 0, 0, 0, 0)
+
+        def problem(rest_s: float) -> str | None:
+            nonlocal cost
+            if found := self._problem():
+                return f"{name}: {found}"
+            if not rest_s:
                 gossip_bytes = self.sent["gossip bytes"] // len(self.living())
                 moved = sum(int((planner.held & ~held).sum()) for planner, held in plans.items())
                 counts = self._searches() - searches, self.sent["plan messages"], moved, gossip_bytes
-                cost = Cost(name, passed_s, *counts)
+                cost = Cost(name, self.clock.now - began_s, *counts)
+            return None
+
+        with self.running():
+            change()
+            self.settle(problem, step_s=2.0, rest_s=_REST_S, limit_s=_SETTLE_S_MAX)
         rest_bytes = self.sent["gossip bytes"] / len(self.living()) - cost.gossip_bytes
         return cost._replace(rest_bytes_per_s=rest_bytes / (self.clock.now - began_s - cost.settled_s))
 
@@ -165,7 +145,7 @@ class _World(World):
         names = {node.name for node in living}
         planners: list[Planner] = []
         for node in living:
-            if node.mesh.gossip.view.nodes.keys() != names:
+            if node.views.keys() != names:
                 return f"membership: {node.name} does not see the nodes that run"
             if node.placement is None or not node.placement.planner.quiet:
                 return f"plans: {node.name} is still looking for a better one"

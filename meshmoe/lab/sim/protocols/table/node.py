@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from functools import partial
-from typing import Protocol
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.lab.sim.process import Alarm
-from meshmoe.lab.sim.table.clients import (
+from meshmoe.core.messages import Endpoints
+from meshmoe.lab.sim.protocols.process import Alarm
+from meshmoe.lab.sim.protocols.table.clients import (
     KV_BYTES,
     LENDABLE_BYTES,
     SHARED_BYTES,
@@ -19,14 +19,15 @@ from meshmoe.lab.sim.table.clients import (
     LocalModel,
     key_of,
 )
-from meshmoe.lab.sim.table.switching import BROKEN, EXPERTS, FIRST, FLAKY, STEP_S, SwitchNode, SwitchWorld
+from meshmoe.lab.sim.protocols.table.switching import BROKEN, EXPERTS, FIRST, FLAKY, STEP_S, SwitchNode, SwitchWorld
+from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.machine import Withdraw
 from meshmoe.mesh.gossip.messages import Holdings, LocalModelInfo, LocalModels, NodeInfo, pack_bitmap
-from meshmoe.mesh.gossip.roster import Roster, Views, is_serving, runner_reports
+from meshmoe.mesh.gossip.roster import Roster, is_serving, runner_reports
 from meshmoe.mesh.gossip.whereabouts import Stored
-from meshmoe.mesh.membership.events import Farewell
 from meshmoe.mesh.switching import machine as protocol
+from meshmoe.mesh.switching.machine import SwitchMachine
 from meshmoe.mesh.switching.records import Failure, Outcome, Preparation, SharedRef, SwitchId
 from meshmoe.mesh.switching.shares import share_of
 from meshmoe.mesh.switching.target import Reason, Unloading
@@ -46,32 +47,34 @@ _SEARCH_S = 2.0
 _ALL_EXPERTS = [ExpertId(0, index) for index in range(EXPERTS)]
 
 
-class World(Protocol):
-    """What a node needs of `meshmoe.lab.sim.table.world.TableWorld`.
+class TableMesh(SwitchWorld["TableNode"]):
+    """A mesh of `TableNode`. Unless a subclass lets them sleep, they keep their shared model in use.
 
     Attributes:
-        table: The class of the nodes' tables.
+        table: The class of the nodes' tables. Tests set a faulty one to see it caught.
         may_sleep: Whether the nodes have a ``--shared-keep-alive``.
         is_calm: Whether all faults have ended, and the mesh has noticed what remains of them.
         is_slow: Whether the drive of `STALLED` stalls, and the trunk for a newcomer does not arrive.
-        hosts: The members' latest processes.
         deleted: The local models whose files are gone, each with its node.
         clients: The requests that the oracle judges, until they have been answered.
     """
 
-    table: type[ModelTable]
-    may_sleep: bool
-    is_calm: bool
-    is_slow: bool
-    hosts: dict[NodeId, TableNode]
-    deleted: set[tuple[NodeId, ModelKey]]
-    clients: set[Client]
+    may_sleep = False
+
+    def __init__(self, seed: int, say: Say, machine: type[SwitchMachine], table: type[ModelTable]) -> None:
+        super().__init__(seed, say, machine)
+        self.table = table
+        self.is_calm = False
+        self.is_slow = False
+        self.deleted: set[tuple[NodeId, ModelKey]] = set()
+        self.clients: set[Client] = set()
+
+    def _new_node(self, name: NodeId, generation: int, endpoints: Endpoints) -> TableNode:
+        return TableNode(self, name, generation, endpoints)
 
     def may_refuse(self, client: Client, model: ModelKey) -> bool:
-        """Return whether there is no way to serve a request."""
-
-    def remove(self, name: NodeId) -> None:
-        """End a node for good."""
+        """Return whether there is no way to serve a request. This class judges none."""
+        return True
 
 
 class TableNode(SwitchNode):
@@ -85,12 +88,13 @@ class TableNode(SwitchNode):
         loads: How often it has loaded each model.
     """
 
-    def __init__(self, mesh: SwitchWorld, world: World, name: NodeId) -> None:
-        super().__init__(mesh, name)
-        self._world = world
+    world: TableMesh
+
+    def __init__(self, world: TableMesh, name: NodeId, generation: int, endpoints: Endpoints) -> None:
+        super().__init__(world, name, generation, endpoints)
         self.table = world.table(_KEEP_ALIVE_S, None, _KEEP_ALIVE_S if world.may_sleep else None, name)
         self.table.drain_s = _DRAIN_S
-        self.memory_bytes = mesh.rng.choice((100, 170, 250))
+        self.memory_bytes = world.rng.choice((100, 170, 250))
         self.is_kept = not world.may_sleep
         self.is_leaving = False
         self.loads = Counter[ModelKey]()
@@ -108,7 +112,7 @@ class TableNode(SwitchNode):
         self._searches_until_s = 0.0
         self._openings = 0
         """Counts the shared model's openings and closings, so that a load notices when it has been cancelled."""
-        if world.may_sleep and self.disk.weights and mesh.rng.random() < 0.5:
+        if world.may_sleep and self.disk.weights and world.rng.random() < 0.5:
             self.tell(events.BeganAsleep())
             self._has_slept = True
 
@@ -126,11 +130,6 @@ class TableNode(SwitchNode):
         """Return the shared models, the default one first."""
         return tuple(key_of(one.ref) for one in self.machine.ledger.shared_models or (SharedRef(FIRST),))
 
-    @property
-    def _views(self) -> Views:
-        assert self._mesh is not None
-        return self._mesh.gossip.view.nodes
-
     # -- the table -----------------------------------------------------------------------------------------------------
 
     def tell(self, event: events.TableEvent) -> None:
@@ -143,8 +142,8 @@ class TableNode(SwitchNode):
                 self._carry_out(effect)
             self._events.popleft()
         self._table_alarm.set()
-        if self._mesh is not None and self._views[self.name].runner != self.table.report:
-            self._mesh.publish(self.table.report)
+        if self.views[self.name].runner != self.table.report:
+            self.publish(self.table.report)
         if self.table.may_change_model and not self._is_dropping:
             self._is_dropping = True
             self._later(0.0, self._drop_model)
@@ -180,9 +179,7 @@ class TableNode(SwitchNode):
             self.ask(Client(self.name, self.current, self.world.clock.now, keep_alive_s=_KEEP_ALIVE_S))
 
     def _update(self) -> None:
-        if self._mesh is None:
-            return
-        if not all(map(is_serving, self._views.values())):
+        if not all(map(is_serving, self.views.values())):
             self._searches_until_s = self.world.clock.now + _SEARCH_S
         ledger = self.machine.ledger
         mesh = MeshState(
@@ -190,7 +187,7 @@ class TableNode(SwitchNode):
             current=self.current,
             attached=key_of(self.model) if self._is_attached else None,
             switch=None if ledger.decided is None else ledger.decided.id,
-            peers=runner_reports(self._views, self.name, self.current.digest),
+            peers=runner_reports(self.views, self.name, self.current.digest),
             lacks_trunk=self.current.digest not in self.disk.weights,
             is_loading=isinstance(self._problem(), NotReadyError),
             is_switching=bool(ledger.preparing or ledger.loading),
@@ -212,11 +209,11 @@ class TableNode(SwitchNode):
         """Return the context in the node's status, which is 0 if that does not know it."""
         if self.loaded:
             return self._context()
-        return 0 if self._last_context is None else self._last_context.expected_tokens(self._views)
+        return 0 if self._last_context is None else self._last_context.expected_tokens(self.views)
 
     def _context(self) -> int:
         """Stand in for the routes, on which each node adds what the smallest KV cache holds."""
-        hosts = [host for host in self._world.hosts.values() if host.process.alive and host.name in self._views]
+        hosts = [host for host in self.world.nodes.values() if host.alive and host.name in self.views]
         sizes = [host._taken_bytes.get(key_of(self.model), SHARED_BYTES) - SHARED_BYTES + KV_BYTES for host in hosts]
         return len(sizes) * min(sizes)
 
@@ -225,14 +222,14 @@ class TableNode(SwitchNode):
 
     def _problem_once_woken(self) -> MeshmoeError | None:
         own = OwnState(self._on_disk(), is_dormant=True)
-        return self._availability.problem(self._views, own, self.world.clock.now) if self._has_slept else None
+        return self._availability.problem(self.views, own, self.world.clock.now) if self._has_slept else None
 
     def _problem(self) -> MeshmoeError | None:
         if not self.loaded or self.machine.is_outdated:
             return NotReadyError("it is loading or switching")
         unfound = _ALL_EXPERTS if self.world.clock.now > self._searches_until_s else ()
-        own = OwnState(self._on_disk(), unfound, self._availability.missing_bytes(self._views))
-        return self._availability.problem(self._views, own, self.world.clock.now)
+        own = OwnState(self._on_disk(), unfound, self._availability.missing_bytes(self.views))
+        return self._availability.problem(self.views, own, self.world.clock.now)
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -249,8 +246,8 @@ class TableNode(SwitchNode):
         if is_shared and (problem := self._problem()) is not None:
             self._refuse(request, problem)
             return
-        self.world.stages["forwarded" if isinstance(request, ForwardedRequest) else "served"] += 1
-        self._world.clients.discard(self._clients[request])
+        self.world.counts["forwarded" if isinstance(request, ForwardedRequest) else "served"] += 1
+        self.world.clients.discard(self._clients[request])
         self._admitted.add(request)
         self._clients[request].context = self._context()
         takes_s = self._clients[request].takes_s or self.world.rng.uniform(0.1, 4 * STEP_S)
@@ -269,14 +266,14 @@ class TableNode(SwitchNode):
             client.model = client.model if client.model in self.shared_models() else None
             self.process.after(0.0, partial(self.ask, client))
             return
-        self._require(self._world.may_refuse(client, request.key), f"{client} is refused: {error}")
-        self.world.stages["refused"] += client in self._world.clients
-        self._world.clients.discard(client)
+        self._require(self.world.may_refuse(client, request.key), f"{client} is refused: {error}")
+        self.world.counts["refused"] += client in self.world.clients
+        self.world.clients.discard(client)
 
     # -- memory --------------------------------------------------------------------------------------------------------
 
     def _open_local(self, model: LocalModel) -> None:
-        if (self.name, model) in self._world.deleted:
+        if (self.name, model) in self.world.deleted:
             self.tell(events.Closed(model, CheckpointError("its files are gone")))
         else:
             self.tell(events.Needs(model, model.size_bytes, model.size_bytes))
@@ -315,29 +312,31 @@ class TableNode(SwitchNode):
     def _lend(self, key: ModelKey, size_bytes: int, openings: int) -> None:
         if openings == self._openings:
             self._hold(key, self._taken_bytes[key] - size_bytes)
-            self.world.stages["lent" if size_bytes > 0 else "repaid"] += 1
+            self.world.counts["lent" if size_bytes > 0 else "repaid"] += 1
             self.tell(events.Resized(key))
 
     def _finish_local(self, model: LocalModel) -> None:
-        if model == STALLED and self._world.is_slow:
+        if model == STALLED and self.world.is_slow:
             self.process.after(1.0, partial(self._finish_local, model))
         else:
             self._note_open(model)
 
     def _note_open(self, key: ModelKey) -> None:
         self.loads[key] += 1
+        self.world.note(f"{self.name} has loaded {key.name}")
         self.tell(events.Opened(key))
         self._measure()
         self._announce()
 
     def _check_closing(self, key: ModelKey, unloading: Unloading) -> None:
         """Check that a model closes under no request, unless that has delayed a switch for too long."""
-        self.world.stages[f"unloaded: {unloading.reason}"] += 1
+        self.world.counts[f"unloaded: {unloading.reason}"] += 1
+        self.world.note(f"{self.name} unloads {key.name}: {unloading.reason}")
         if self.process.now_s >= self.table.shared.drain_ends_s and unloading.reason in (Reason.TURN, Reason.SWITCH):
             return
         self._require(all(one.key != key for one in self._admitted), "a model closes under a request of its node")
-        if self._world.is_calm and self.loaded and isinstance(key, SharedModel):
-            nodes = (node for node in self._world.hosts.values() if not node.is_leaving)
+        if self.world.is_calm and self.loaded and isinstance(key, SharedModel):
+            nodes = (node for node in self.world.nodes.values() if not node.is_leaving)
             busy = [node.name for node in nodes if any(one.key == key for one in node._admitted)]
             self._require(not busy, f"the shared model closes under the requests of {busy}")
 
@@ -346,7 +345,7 @@ class TableNode(SwitchNode):
         entry = self.table.entries.get(key)
         if entry is None or entry.state != "open":
             return False
-        self.world.stages["crashed"] += 1
+        self.world.counts["crashed"] += 1
         self.tell(events.Closing(key))
         self._close(key, NotReadyError("its compute thread has failed"))
         return True
@@ -355,7 +354,7 @@ class TableNode(SwitchNode):
         if isinstance(key, SharedModel):
             if key == self.current:
                 self._has_slept = True
-                self._last_context = LastContext.of(self._context(), self._views) if self.loaded else None
+                self._last_context = LastContext.of(self._context(), self.views) if self.loaded else None
             self._openings += 1
             self.loaded = False
             self.process.after(0.0, self._withdraw)
@@ -384,8 +383,8 @@ class TableNode(SwitchNode):
     def _load(self) -> None:
         digest = self.model.digest
         if digest not in self.disk.weights:
-            has_source = any(digest in self.world.disks[node].weights for node in self._views if self._reaches(node))
-            if not has_source or (self._world.is_slow and self.is_newcomer):
+            has_source = any(digest in self.world.disks[node].weights for node in self.views if self._reaches(node))
+            if not has_source or (self.world.is_slow and self.is_newcomer):
                 self._later(1.0, self._load)
                 return
             self.disk.weights[digest] = set()
@@ -395,7 +394,6 @@ class TableNode(SwitchNode):
         self._update()
 
     def _finish_shared(self, key: ModelKey, openings: int) -> None:
-        assert self._mesh is not None
         if openings != self._openings:
             return
         loading = self.machine.ledger.loading
@@ -405,7 +403,7 @@ class TableNode(SwitchNode):
             if openings == self._openings:  # Otherwise the revert has closed it.
                 self._free(key, CheckpointError("it cannot be loaded"))
             return
-        self._mesh.publish(self._stored())
+        self.publish(self._stored())
         self._note_open(key)
         self._wait_for_peers(openings, self.process.now_s + _PEERS_LOAD_S)
 
@@ -416,8 +414,8 @@ class TableNode(SwitchNode):
         if not self.table.may_run_custody and is_timely:
             self.process.after(_POLL_S, partial(self._wait_for_peers, openings, until_s))
             return
-        if self._world.is_calm and is_timely and self.table.is_dormant and not self.machine.is_outdated:
-            peers = (node for node in self._world.hosts.values() if not node.is_leaving)
+        if self.world.is_calm and is_timely and self.table.is_dormant and not self.machine.is_outdated:
+            peers = (node for node in self.world.nodes.values() if not node.is_leaving)
             dormant = (node for node in peers if node.current == self.current and node.table.is_dormant)
             late = [node.name for node in dormant if key_of(node.model) not in node._taken_bytes]
             self._require(not late, f"custody runs before {late} have woken")
@@ -426,8 +424,7 @@ class TableNode(SwitchNode):
         self._update()
 
     def _withdraw(self) -> None:
-        assert self._mesh is not None
-        self._mesh.tell(Withdraw((self._stored(),)))
+        self._to_gossip(Withdraw((self._stored(),)))
         self._announce()
 
     def _drop_model(self) -> None:
@@ -439,19 +436,18 @@ class TableNode(SwitchNode):
             self._later(0.2, self._drop_model)
 
     def _announce(self) -> None:
-        assert self._mesh is not None
         info = NodeInfo(
             state="leaving" if self.is_leaving else "serving" if self.loaded else "starting",
-            endpoints=self.world.endpoints[self.name],
+            endpoints=self.endpoints,
             software="sim",
             model_digest=self.model.digest if self._has_trunk else None,
             capacity_bytes=self.world.capacities[self.name] if self.loaded else 0,
         )
         local = (key for key in self._taken_bytes if isinstance(key, LocalModel))
         models = LocalModels.of(LocalModelInfo(key.name, "embed", 1, 1, "0" * 16, key.size_bytes) for key in local)
-        self._mesh.publish(self.table.report, info, models)
+        self.publish(self.table.report, info, models)
         if self._has_trunk and (self.loaded or self._has_slept):
-            self._mesh.publish(self._stored())
+            self.publish(self._stored())
 
     def _stored(self) -> Stored:
         experts = pack_bitmap(self.disk.weights.get(self.model.digest, ()))
@@ -459,15 +455,14 @@ class TableNode(SwitchNode):
 
     def _coverage(self) -> protocol.Coverage:
         """Stand in for placement and custody: hold this node's share, and copy what the disk lacks of it."""
-        assert self._mesh is not None
-        self._roster.observe(self._views, self.world.clock.now)
+        self._roster.observe(self.views, self.world.clock.now)
         digest = self.model.digest
         if self.loaded and not self.is_leaving:
-            capacities = {node: self.world.capacities[node] for node, view in self._views.items() if is_serving(view)}
+            capacities = {node: self.world.capacities[node] for node, view in self.views.items() if is_serving(view)}
             share = set(share_of(self.name, capacities, self.model))
-            for node in filter(self._reaches, self._views):
+            for node in filter(self._reaches, self.views):
                 self.disk.weights[digest] |= share & self.world.disks[node].weights.get(digest, set())
-            self._mesh.publish(Holdings.of(0, share & self.disk.weights[digest]))
+            self.publish(Holdings.of(0, share & self.disk.weights[digest]))
         self._announce()
         problem = self._problem()
         if problem is None or isinstance(problem, NotReadyError):
@@ -484,7 +479,7 @@ class TableNode(SwitchNode):
             self._update()
             self.tell(events.TurnEnded(key))
             return
-        self.world.stages["turn"] += 1
+        self.world.counts["turn"] += 1
         self.feed(protocol.Propose(wanted, ledger.model or FIRST, int(1000 * self.process.now_s), is_turn=True))
         self._await_turn(key, self.machine.ledger.last_id)
 
@@ -517,9 +512,7 @@ class TableNode(SwitchNode):
 
     def leave(self) -> None:
         """Announce that the node is leaving, and end it once its peers have had the time to report its experts."""
-        assert self._mesh is not None
         self.is_leaving = True
         self._announce()
         self._update()
-        self.process.after(_LEAVE_S, partial(self._mesh.feed, Farewell()))
-        self.process.after(_LEAVE_S + 1, partial(self._world.remove, self.name))
+        self.process.after(_LEAVE_S, self.say_farewell)
