@@ -18,7 +18,7 @@ class Rule(NamedTuple):
 RULES = {
     "plan-after-drift": Rule(
         "mesh/placement/planner.py",
-        "SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s()]))",
+        "SETTINGS.is_faster(lower_s * (1.0 if view.busy else 1 + SETTINGS.reshuffle_margin), higher_s)",
         "False",
         "a_drift_away",
     ),
@@ -114,7 +114,7 @@ RULES = {
     ),
     "reshuffle-needs-more-gain": Rule("mesh/placement/search/plan.py", " * unrest", "", "in_an_idle_mesh"),
     "candidate-that-repairs": Rule(
-        "mesh/placement/search/plan.py", "mesh.is_complete(current) or not current.any()", "True", "that_were_lost"
+        "mesh/placement/search/plan.py", "current.any() and not mesh.is_complete(current)", "False", "that_were_lost"
     ),
     "candidate-near-the-plan": Rule(
         "mesh/placement/search/plan.py", "current.any(axis=(1, 2)).sum() > 2", "False", "the_others_stay"
