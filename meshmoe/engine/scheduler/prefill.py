@@ -121,7 +121,9 @@ class PrefillPlanner:
         for request in first if plan.overtakes else (*first, *(one for one in prompts if one not in first)):
             taken = sum(chunks.values())
             rows = min(left, request.pending)
-            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > plan.small_rows):
+            makes_step_large = 0 < taken <= _SHORT_SHARE * rows and taken + rows > plan.small_rows
+            follows_short = request not in first and not chunks.keys().isdisjoint(first)
+            if left <= 0 or makes_step_large or (follows_short and plan.isolates_short):
                 break
             if request.next_pipelines not in routes or (request.busy and (plan.overtakes or not request.follows)):
                 continue

@@ -136,12 +136,15 @@ class StepPlan(NamedTuple):
         small_rows: A prefill step with more rows is large: all its layers together take over `CHUNK_LAYER_S`.
         overtakes: Whether it interrupts a large chunk, which only short prompts may do.
         first_rows: The rows of a step that begins with `Prompts.first`, which replace the budget. May be None.
+        isolates_short: Whether short prompts have the step to themselves. Beside responses, a CPU's chunk takes twice
+            as long as it would alone, and a short prompt has already waited for the previous one.
     """
 
     rows: int
     small_rows: float = math.inf
     overtakes: bool = False
     first_rows: int | None = None
+    isolates_short: bool = False
 
 
 def plan_step(
@@ -217,7 +220,7 @@ def _budget(backend: Backend, route: Route, times: RouteTimes, *, beside: bool, 
     if beside:
         unnoticed_rows = within(backend.pauses * max(_CHUNK_BESIDE_S, times.decode_computed_s))
         worthwhile_rows = min(ROWS_MAX, within(backend.pauses * _PAUSE_S))
-        return StepPlan(max(unnoticed_rows, worthwhile_rows), math.inf, overtakes)
+        return StepPlan(max(unnoticed_rows, worthwhile_rows), math.inf, overtakes, isolates_short=backend.gpu is None)
     may_be_large = not overtakes and backend.pauses > 1 and backend.gpu is None
     small_rows = within(CHUNK_LAYER_S) if may_be_large else math.inf
     if backend.is_remote(route):  # This node's times say nothing about such a route.

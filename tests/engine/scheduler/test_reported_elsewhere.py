@@ -77,7 +77,7 @@ def test_a_steady_stream_of_prompts_does_not_starve_a_response(run, nodes, after
 
 @MESHES
 def test_a_cached_conversation_is_admitted_beside_a_response_and_a_long_prefill(run, nodes):
-    """It waits for one chunk, and shares the next. Each may take 0.1 s in each of three layers, at half speed."""
+    """It waits for one chunk, which may take 0.1 s in each of three layers at half speed, and shares no other."""
 
     async def case(engine, _mesh):
         history = tokens(5, 1400)
@@ -91,7 +91,7 @@ def test_a_cached_conversation_is_admitted_beside_a_response_and_a_long_prefill(
             nursery.cancel_scope.cancel()
         return took_s
 
-    assert run(case, nodes) < 1.2
+    assert run(case, nodes) < 0.9
 
 
 def test_cancelling_requests_in_a_pipeline_harms_no_other_and_leaks_no_block(run):
