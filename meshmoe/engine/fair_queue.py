@@ -24,9 +24,9 @@ _PLACES_PER_SPARE = 3
 
 @dataclass(slots=True)
 class _Share:
-    """What a key or a sender holds. ``turn`` orders it among its equals."""
+    """What a key or a sender holds. ``order`` places it among its equals."""
 
-    turn: int
+    order: int
     requests: int = 0
     running: int = 0
     waiting: dict[trio.Event, None] = field(default_factory=dict)
@@ -42,7 +42,7 @@ class FairQueue:
 
     def __init__(self, places: int) -> None:
         self._places = places
-        self._turns = itertools.count()
+        self._orders = itertools.count()
         self._keys: dict[str, _Share] = {}
         self._senders: dict[Sender, _Share] = {}
         self._running_low = 0
@@ -58,8 +58,8 @@ class FairQueue:
     @asynccontextmanager
     async def place(self, sender: Sender) -> AsyncIterator[None]:
         """Wait for a place, and hold it for the duration of the block."""
-        key = self._keys.setdefault(sender.key, _Share(next(self._turns)))
-        own = self._senders.setdefault(sender, _Share(next(self._turns)))
+        key = self._keys.setdefault(sender.key, _Share(next(self._orders)))
+        own = self._senders.setdefault(sender, _Share(next(self._orders)))
         key.requests += 1
         own.requests += 1
         granted = trio.Event()
@@ -95,7 +95,7 @@ class FairQueue:
     def _rank(self, sender: Sender) -> tuple[int, ...]:
         key = self._keys[sender.key]
         own = self._senders[sender]
-        return max(0, sender.priority), key.running, key.turn, sender.priority, own.running, own.turn
+        return max(0, sender.priority), key.running, key.order, sender.priority, own.running, own.order
 
     def has_place_for(self, sender: Sender) -> bool:
         """Return whether a sender may take a place now. Many programs of one key leave spare ones to other keys."""
@@ -114,8 +114,8 @@ class FairQueue:
         granted = next(iter(own.waiting))
         del own.waiting[granted]
         self.waiting -= 1
-        own.turn = next(self._turns)
-        self._keys[sender.key].turn = own.turn
+        own.order = next(self._orders)
+        self._keys[sender.key].order = own.order
         self._count_running(sender, 1)
         granted.set()
 

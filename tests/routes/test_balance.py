@@ -41,18 +41,18 @@ def test_a_node_that_would_call_remote_experts_is_no_route():
 
 
 @pytest.mark.parametrize(
-    ("last", "held", "kv_tokens", "roomy"),
+    ("last", "held", "kv_tokens", "overflow"),
     [
         (machine(1.0), (WHOLE, WHOLE, WHOLE), (1000, 1000, 1000), []),
         (machine(1.0, 1e9), (WHOLE, WHOLE, WHOLE), (1000, 2000, 4000), [{"b"}, {"c"}]),
         (machine(1.0), (WHOLE, FRONT, BACK), (1000, 2000, 2000), [{"b", "c"}]),
     ],
 )
-def test_each_roomy_route_is_the_fastest_with_larger_kv_caches(last, held, kv_tokens, roomy):
+def test_each_overflow_route_is_the_fastest_with_larger_kv_caches(last, held, kv_tokens, overflow):
     mesh = replace(mesh_with(machine(1.0), machine(1.0), last), kv_tokens=np.array(kv_tokens))
     router = Router("a", WHOLE)
     router.update(mesh, holding(*held), [])
-    assert list(map(set, router.roomy)) == roomy
+    assert list(map(set, router.overflow)) == overflow
 
 
 def test_a_far_slower_node_is_no_route():

@@ -168,9 +168,9 @@ class Backend(ABC):
 
     @property
     def tokens_max(self) -> int:
-        """The longest sequence that fits in the KV caches of the usual route or a roomy one, or in this node's."""
+        """The longest sequence that fits in the KV caches of the usual route or an overflow one, or in this node's."""
         table = self.routes
-        return int(max(map(self.tokens_max_on, {(), table.usual, *table.roomy})))
+        return int(max(map(self.tokens_max_on, {(), table.usual, *table.overflow})))
 
     def tokens_max_on(self, route: Sequence[Pipeline]) -> float:
         """Return the longest sequence that fits in the KV caches of a route. Safe on any thread."""

@@ -133,7 +133,7 @@ class Batch(ABC):
         self._moe_before = list(accumulate((at >= 0 for at in backend.sizes.moe), initial=0))
         self._progress = Progress()
         self._before: set[Progress] = set()
-        self._turn = Wakeup()
+        self._wakeup = Wakeup()
         self._follows = False
         self._away: set[int] = set()
         """The MoE layers that peers computed in this pass."""
@@ -249,7 +249,7 @@ class Batch(ABC):
     def abandon(self) -> None:
         """Make the current pass raise `BatchAbandonedError` soon. Call this on the compute thread."""
         self.peers.abandon()
-        self._turn.ring()
+        self._wakeup.ring()
 
     # -- implemented by each backend ---------------------------------------------------------------------------------
 
@@ -334,11 +334,11 @@ class Batch(ABC):
         """Wait until the previous chunks of these sequences have finished all layers below ``layer``."""
         for step in self._before:
             while not step.failed and step.at < layer:
-                step.followers.append(self._turn)
+                step.followers.append(self._wakeup)
                 self._follows = True
                 self._backend.waits()
                 try:
-                    self._turn.wait(self._job)
+                    self._wakeup.wait(self._job)
                 finally:
                     self._follows = False
                 if self.peers.abandoned:

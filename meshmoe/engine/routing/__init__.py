@@ -1,4 +1,7 @@
-"""Decides where a request runs. To find out why one ran where it did, read `table` and `choice`.
+"""Decides where a request runs.
+
+To find out why one ran where it did, read `meshmoe.mesh.placement.router`, which finds the candidates, `choice`, which
+picks one, and `meshmoe.engine.pipeline.cuts`, which divides the layers of the usual route by the load.
 
 - `table` has the candidates, as route planning has found them.
 - `choice` picks one for a request. It does no I/O, and reads no clock.

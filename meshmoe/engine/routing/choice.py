@@ -3,9 +3,9 @@
 `choose` is called at admission, after prefill, after a failure, and whenever its inputs change. A request has a
 *current* route, and at most one *target* to which it will move.
 
-Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each roomy one. The
-usual route has no privilege, and its row has the cut that the load calls for (`meshmoe.engine.pipeline.cuts`). Among
-rows of equal capacity and condition, the best is that on which the request would end first
+Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each overflow one.
+The usual route has no privilege, and its row has the cut that the load calls for (`meshmoe.engine.pipeline.cuts`).
+Among rows of equal capacity and condition, the best is that on which the request would end first
 (`meshmoe.routes.balance`).
 
 The destination is its current route, unless its KV cache is elsewhere, or it begins elsewhere: on the route for long
@@ -34,7 +34,7 @@ _PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a request stops using pipelines."""
 
 _MOVED_SHARE_MAX = 0.75
-"""A request leaves a sound route only for one that needs less than this share of the time. Identical machines measure
+"""A request leaves a viable route only for one that needs less than this share of the time. Identical machines measure
 different speeds, and each move copies a KV cache."""
 
 _PIPELINE_SLOWER_MAX = 1.25
@@ -184,7 +184,7 @@ class _Condition(IntEnum):
     INTACT = auto()
     IMPAIRED = auto()
     """It has failed lately, or this node computes some of its layers instead, with remote calls for missing experts."""
-    ROOMY = auto()
+    OVERFLOW = auto()
     """It is intact, but serves only requests for which the offered routes lack the capacity."""
 
 
@@ -194,7 +194,7 @@ class _Row(NamedTuple):
     Attributes:
         capacity: Its capacity for the request.
         condition: Its condition.
-        cost_s: When the request would end there. It is 0 unless the row `is_sound`.
+        cost_s: When the request would end there. It is 0 unless the row `is_viable`.
         is_spare: Whether its queue is not the usual route.
         queue: The offered route to whose load the request would count.
         pipelines: Those of its pipelines that work, and that the request can use.
@@ -216,7 +216,7 @@ class _Row(NamedTuple):
         return self.capacity, self.condition, self.cost_s, self.is_spare
 
     @property
-    def is_sound(self) -> bool:
+    def is_viable(self) -> bool:
         """Whether the request can use all of an offered route, for a while at least."""
         return self.capacity is _Capacity.LASTING and self.condition is _Condition.INTACT
 
@@ -249,7 +249,7 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
 
 
 def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> list[_Row]:
-    """Return the table of candidates: the offered routes, and then the roomy ones, the fastest first."""
+    """Return the table of candidates: the offered routes, and then the overflow ones, the fastest first."""
     offers = table.offered(bypasses_group=loads.is_split)
     cached_tokens = history.computed_tokens if history.before is None else history.before.cached_tokens
 
@@ -264,14 +264,14 @@ def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoid
         return _Row(_capacity(pipelines, needs), condition, 0.0, is_spare, queue, pipelines, has_failed, cached_tokens)
 
     rows = {route: row(route, route) for route in offers or [table.usual]}
-    if loads.cut is not None and (cut := row(table.usual, loads.cut)).is_sound:
+    if loads.cut is not None and (cut := row(table.usual, loads.cut)).is_viable:
         rows[table.usual] = cut
-    sound = {route: offer for route, offer in offers.items() if rows[route].is_sound}
-    if sound and len(offers) > 1:
-        for route, (cost_s, cached) in _costs(_with_heads(sound, table, loads), table, needs, history, loads).items():
+    viable = {route: offer for route, offer in offers.items() if rows[route].is_viable}
+    if viable and len(offers) > 1:
+        for route, (cost_s, cached) in _costs(_with_heads(viable, table, loads), table, needs, history, loads).items():
             rows[route] = rows[route]._replace(cost_s=cost_s, cached_tokens=cached)
-    roomy = [row(table.usual, route) for route in table.roomy]
-    intact = (one._replace(condition=_Condition.ROOMY) for one in roomy if one.condition is _Condition.INTACT)
+    overflow = [row(table.usual, route) for route in table.overflow]
+    intact = (one._replace(condition=_Condition.OVERFLOW) for one in overflow if one.condition is _Condition.INTACT)
     return [*rows.values(), *intact]
 
 
@@ -284,7 +284,7 @@ def _capacity(pipelines: Route, needs: Needs) -> _Capacity:
 def _costs(
     offers: Mapping[Route, RouteOffer], table: RouteTable, needs: Needs, history: History, loads: Loads
 ) -> dict[Route, tuple[float, int]]:
-    """Return when a request would end on each sound route, and the tokens that it need not prefill there."""
+    """Return when a request would end on each viable route, and the tokens that it need not prefill there."""
     before = history.before
     # A response that has outlasted the usual length is expected to go on for as long again.
     response_tokens = min(needs.response_tokens_max, max(table.response_tokens, history.generated_tokens))
@@ -330,7 +330,7 @@ def _reason(best: _Row, usual: _Row, loads: Loads) -> Reason:
         return Reason.SPLIT if loads.is_split else Reason.USUAL
     if usual.has_failed:
         return Reason.FAILED
-    if not usual.is_sound:
+    if not usual.is_viable:
         return Reason.UNFIT
     return Reason.SPLIT if loads.is_split else Reason.SPARE
 

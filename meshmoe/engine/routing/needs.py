@@ -19,7 +19,7 @@ class Caches(Protocol):
 
     @property
     def tokens_max(self) -> int:
-        """The longest sequence that fits on the usual route, on a roomy one, or on this node alone."""
+        """The longest sequence that fits on the usual route, on an overflow one, or on this node alone."""
 
     def tokens_max_here(self, layers: int, rows: int) -> int:
         """Return the longest sequence for which this node can hold a mask of layers, in steps of ``rows``."""

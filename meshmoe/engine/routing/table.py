@@ -4,7 +4,7 @@
 - *Spare* routes share no node with it or with each other, and take the further requests of a burst.
 - The *prefill* route is the fastest for a long prompt, as a rule a pipeline through all nodes that have its layers.
 - *Cuts* divide the layers of the usual route differently, and replace it while many responses decode.
-- *Roomy* routes have larger KV caches than the usual one, however slow they are. They take what no other has room for.
+- *Overflow* routes have larger KV caches than the usual one, however slow they are. They take what fits on no other.
 
 If this node leads a group, the usual route computes with it. The followers are then candidates only while this node
 *bypasses* its group: as spare routes in ``ungrouped``, or as stages of the prefill route.
@@ -45,7 +45,7 @@ class RouteTable:
         peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
         peer_kv_bytes: The budget for KV blocks of those peers that spend it only on the layers that they compute.
         gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
-        roomy: The roomy routes, the fastest first.
+        overflow: The overflow routes, the fastest first.
     """
 
     usual: Route = ()
@@ -65,7 +65,7 @@ class RouteTable:
     peer_tokens_max: Mapping[NodeId, int] = field(default_factory=dict)
     peer_kv_bytes: Mapping[NodeId, int] = field(default_factory=dict)
     gpu_shares: tuple[float, ...] = ()
-    roomy: tuple[Route, ...] = ()
+    overflow: tuple[Route, ...] = ()
 
     @property
     def width(self) -> int:
@@ -84,4 +84,4 @@ class RouteTable:
 
     def __contains__(self, route: Route) -> bool:
         is_for_prompts = self.prefill is not None and route == self.prefill.pipelines
-        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.cuts, *self.roomy)
+        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.cuts, *self.overflow)

@@ -3,7 +3,7 @@
 `meshmoe.engine.runtime.thread` explains why jobs are greenlets.
 
 A *job* is one function call in its own greenlet. It gives up the thread by *parking* (waiting for a `Call` or a
-`Wakeup`), by *yielding* (`Job.turn`, `Job.checkpoint`), or by ending. The time between two such points is a *slice*.
+`Wakeup`), by *yielding* (`Job.requeue`, `Job.checkpoint`), or by ending. The time between two such points is a *slice*.
 The `JobLoop` then picks the next job: cancelled jobs first, since they only unwind, then by `RunQueue`. Jobs
 yield after every layer, so a peer's call waits for one layer of a prefill chunk, not for the whole chunk.
 
@@ -70,7 +70,7 @@ def earned_share(lower: Priority, higher: Priority) -> float:
 class RunQueue[T]:
     """A priority queue that is first come, first served within each class. It reads no clock itself.
 
-    To prevent starvation, a waiting class earns `_SHARE_MIN` of the time that higher classes run, and gets a turn once
+    To prevent starvation, a waiting class earns `_SHARE_MIN` of the time that higher classes run, and gets a slice once
     it has earned the duration of its own last slice. If one higher class is always busy, the lower one therefore runs a
     fifth of the time. Prefill earns the full duration of the decode steps, so those two share the time evenly, for this
     node's requests as for its peers'. A large chunk earns little, because the small chunks that follow it share the
@@ -282,7 +282,7 @@ class Job:
         self._job_loop.flush()
         self._raise_if_cancelled()
 
-    def turn(self, priority: Priority) -> None:
+    def requeue(self, priority: Priority) -> None:
         """End the current slice, and requeue the job at the back of the class ``priority``.
 
         Raises:

@@ -86,7 +86,7 @@ class Follower:
         exchange = self._exchange
         try:
             while not exchange.table.failure:
-                job.turn(Priority.PEER_DECODE)
+                job.requeue(Priority.PEER_DECODE)
                 if not exchange.poll(0, _LINGER_S, job.stop):
                     readable = job.ask(trio.lowlevel.wait_readable, exchange.sockets[0])
                     try:

@@ -160,7 +160,7 @@ class LayerServer:
                 if not decode:
                     self._prefills[batch] = group[0]
                 try:
-                    job.turn(self._priority(group[0]))
+                    job.requeue(self._priority(group[0]))
                     self._run(batch, group)
                 finally:
                     if not decode:

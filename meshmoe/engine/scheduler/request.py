@@ -68,7 +68,7 @@ class Request:
         running: Whether it has been admitted to the KV cache; see `meshmoe.engine.scheduler.block_account`.
         flight: Its steps in flight. While there are any, nothing else may touch the sequence, except that the next
             prompt chunk may follow one that waits for peers.
-        turn: The serial number of its latest step.
+        step_number: The serial number of its latest step.
         is_streaming: Whether its response has had a decode step without being held for other prompts.
         cancelled: Whether the client has cancelled it.
         done: Set when the request has ended, for whatever reason.
@@ -98,7 +98,7 @@ class Request:
         self.arrived_s = perf_counter()
         self.running = False
         self.flight = StepsInFlight()
-        self.turn = 0
+        self.step_number = 0
         self.is_streaming = False
         self.cancelled = False
         self.done = trio.Event()

@@ -101,7 +101,7 @@ class Scheduler:
         self._requests: list[Request] = []
         """Admitted requests, oldest first. One that has overtaken others counts as older than those."""
         self._serving = 0
-        self._turns = 0
+        self._step_count = 0
         self._draft_lengths = backend.draft_lengths
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
@@ -136,7 +136,7 @@ class Scheduler:
                     has_pipelines = any(request.next_pipelines for request in self._requests)
                     job.priority = min(job.priority, Priority.DECODE if has_pipelines else Priority.PREFILL)
                     if worker.bell.is_rung:  # A preemption wakes this worker too, but the blocks may be in a step.
-                        job.turn(job.priority)
+                        job.requeue(job.priority)
                     worker.bell.wait(job)
         finally:
             worker.batch.close()
@@ -193,7 +193,7 @@ class Scheduler:
             if begins_on_peer(step.pipelines) or (step.pipelines and not step.chunks):
                 job.priority = self._steps.priority(step)  # The peers get this step before the next is computed here.
             else:
-                job.turn(self._steps.priority(step))  # Others may run here.
+                job.requeue(self._steps.priority(step))  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_multi_step(output):
                     self._multi_step(batch, output)
@@ -378,11 +378,11 @@ class Scheduler:
         worker.step = step
         worker.queue = self._steps.queues.of(step.requests[0])
         worker.began_s = perf_counter()
-        self._turns += 1
-        worker.turn = self._turns
+        self._step_count += 1
+        worker.step_number = self._step_count
         for request in step.requests:
             request.flight.begin()
-            request.turn = self._turns
+            request.step_number = self._step_count
         try:
             yield
         except BatchAbandonedError:
@@ -408,7 +408,7 @@ class Scheduler:
         for worker in self._steps.workers:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
-                if isinstance(worker.step, LargeStep):  # It needs a turn to end, and to release its requests.
+                if isinstance(worker.step, LargeStep):  # It must run to end, and to release its requests.
                     self._compute.job_loop.reprioritize(worker.batch.peers.job, Priority.DECODE)
 
     def _fail(self, request: Request, error: Exception) -> None:

@@ -49,7 +49,7 @@ class Worker:
         running: Whether the worker has a job on the compute thread.
         step: Its current step, if any.
         queue: The queue of its latest step.
-        turn: That step's serial number.
+        step_number: That step's serial number.
         began_s: The ``perf_counter()`` time at which that step was scheduled.
         batch: The batch with which it runs forward passes.
     """
@@ -59,7 +59,7 @@ class Worker:
         self.running = False
         self.step: ScheduledStep | None = None
         self.queue: RouteQueue | None = None
-        self.turn = 0
+        self.step_number = 0
         self.began_s = 0.0
         self.batch: Batch | None = None
 

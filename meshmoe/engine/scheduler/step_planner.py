@@ -87,7 +87,7 @@ class StepPlanner:
     def _next_in(self, queue: RouteQueue) -> ScheduledStep | None:
         """Choose a queue's next step, as `next_step` does."""
         workers = [one for one in self.workers if one.step is not None and one.queue is queue]
-        workers.sort(key=lambda worker: worker.turn)
+        workers.sort(key=lambda worker: worker.step_number)
         decoding = [request for request in queue.requests if request.decoding]
         prefill = self._next_prefill(queue, workers, decoding) if len(decoding) < len(queue.requests) else None
         is_held = bool(decoding) and self._prompts_advance(queue, workers) and self._holds_back(queue, decoding[0])
@@ -226,7 +226,7 @@ class StepPlanner:
         if workers and not self._plan((), Responses(len(idle), are_due=is_due), workers).rows:
             idle = [request for request in idle if request.pipelines]  # The others must not take KV blocks yet.
         granted = [request for request in idle if request.running and self._account.grant(request, 1)]
-        waiting = sorted(granted, key=lambda request: request.turn)
+        waiting = sorted(granted, key=lambda request: request.step_number)
         steps = [one.step for one in workers if one.step is not None and not one.step.chunks]
         while waiting:
             first = waiting[0]

@@ -149,7 +149,7 @@ class Router:
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
-        roomy: Routes for sequences that are too long for the usual one, from the fastest to the one with the most room.
+        overflow: Routes for sequences that are too long for the usual one, from the fastest to the largest.
     """
 
     def __init__(self, node: NodeId, moe_layers: Sequence[int], tied: Collection[int] = ()) -> None:
@@ -173,7 +173,7 @@ class Router:
         self.costs: dict[tuple[NodeId, ...], PipelineCosts] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
-        self.roomy: list[tuple[NodeId, ...]] = []
+        self.overflow: list[tuple[NodeId, ...]] = []
 
     def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping]) -> Routes:
         """Choose the routes among the nodes of ``mesh``, given their resident experts and the groups at work."""
@@ -203,7 +203,7 @@ class Router:
             for_prompts = decode if prefill is None else prefill.nodes
             self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
             long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
-        self.roomy = self._roomy_routes(mesh, costs, layer_s, route)
+        self.overflow = self._overflow_routes(mesh, costs, layer_s, route)
         at = route[self._is_moe]
         layers = np.arange(len(at))
         calls = costs.calls[at, layers].swapaxes(1, 2) @ costs.weights[:, home]  # [layer, holder]
@@ -343,13 +343,13 @@ class Router:
                 break
         return spares
 
-    def _roomy_routes(
+    def _overflow_routes(
         self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, route: Ints
     ) -> list[tuple[NodeId, ...]]:
         """Return a series of routes, each the fastest on the nodes with more room than the previous one's smallest."""
         if mesh.kv_tokens is None:
             return []
-        present = iter(self.roomy)
+        present = iter(self.overflow)
         routes = list[tuple[NodeId, ...]]()
         while True:
             is_larger = mesh.kv_tokens > mesh.kv_tokens[route].min()

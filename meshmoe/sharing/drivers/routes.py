@@ -67,7 +67,7 @@ class PipelineRoutes:
         self._measured_since_s = -math.inf
         """Earlier steps ran with other routes, or while weights moved."""
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
-        self._own_roomy = list[tuple[NodeId, ...]]()
+        self._own_overflow = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
         self.miss_percent = 100
@@ -118,8 +118,8 @@ class PipelineRoutes:
         router = self.router
         prefill = router.routes.prefill
         infos = {name: view.info for name, view in self._peers.serving().items() if view.info is not None}
-        self._own_roomy = self._roomy(mesh, infos)
-        roomy = [*self._own_roomy, *self._longer_route_of_peers(mesh, infos)]
+        self._own_overflow = self._overflow(mesh, infos)
+        overflow = [*self._own_overflow, *self._longer_route_of_peers(mesh, infos)]
         table = replace(
             with_steps(self._with_offers(self._backend.routes), self._peers.node, router),
             usual=self._pipelines(router.routes.decode),
@@ -131,20 +131,20 @@ class PipelineRoutes:
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
             gpu_shares=router.gpu_shares,
-            roomy=tuple(dict.fromkeys(map(self._pipelines, roomy))),
+            overflow=tuple(dict.fromkeys(map(self._pipelines, overflow))),
         )
         if mesh.prefill is None:
             return table
         token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
         return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
 
-    def _roomy(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> list[tuple[NodeId, ...]]:
-        """Return the router's roomy routes, and then the peer that holds the longest sequence by itself.
+    def _overflow(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> list[tuple[NodeId, ...]]:
+        """Return the router's overflow routes, and then the peer that holds the longest sequence by itself.
 
         The router knows only what each node holds for its own share of the layers.
         """
         serving = self._stage_peers(mesh, infos)
-        routes = [nodes for nodes in self.router.roomy if set(nodes) <= {self._peers.node, *serving}]
+        routes = [nodes for nodes in self.router.overflow if set(nodes) <= {self._peers.node, *serving}]
         tokens = {name: info.kv_tokens_max or math.inf for name, info in serving.items()}
         if tokens:
             largest = max(sorted(tokens), key=tokens.__getitem__)
@@ -175,7 +175,7 @@ class PipelineRoutes:
             return int(min(self._model.context_length, self._backend.tokens_max_on(self._pipelines(nodes))))
 
         decode = self.router.routes.decode
-        longest = max([(self._peers.node,) * len(decode), decode, *self._own_roomy], key=tokens_on)
+        longest = max([(self._peers.node,) * len(decode), decode, *self._own_overflow], key=tokens_on)
         return tokens_on(longest), longest
 
     def _longer_route_of_peers(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> list[tuple[NodeId, ...]]:

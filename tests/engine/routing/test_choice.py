@@ -147,8 +147,8 @@ CASES = {
         Reason.UNFIT,
         C,
     ),
-    "only a roomy route has the room": (
-        case(RouteTable(roomy=(B, C)), replace(LONG, caches=Caches(here=1000, peers={"b": 2000}))),
+    "only an overflow route has the room": (
+        case(RouteTable(overflow=(B, C)), replace(LONG, caches=Caches(here=1000, peers={"b": 2000}))),
         Reason.UNFIT,
         C,
     ),
@@ -298,10 +298,10 @@ def test_a_request_that_has_its_route_keeps_it_while_nothing_changes(situation):
 
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(situations(), st.lists(st.sampled_from(ROUTES[1:]), unique=True), st.sampled_from([100, 3000, 4010]))
-def test_a_request_has_room_if_any_working_route_has(situation, roomy, tokens_here):
+def test_a_request_has_room_if_any_working_route_has(situation, overflow, tokens_here):
     table, needs, history, loads, avoided = situation
     needs = replace(needs, caches=Caches(tokens_here, needs.caches.peers))
-    everything = replace(table, offers=dict.fromkeys([*table.offers, *roomy], EQUAL))
+    everything = replace(table, offers=dict.fromkeys([*table.offers, *overflow], EQUAL))
     could_run = any(route or needs.tokens <= tokens_here for route in healthy_routes(everything, needs, avoided))
-    choice = choose(replace(table, roomy=tuple(roomy)), needs, history, loads, avoided)
+    choice = choose(replace(table, overflow=tuple(overflow)), needs, history, loads, avoided)
     assert needs.has_room(choice.destination.pipelines) or not could_run

@@ -51,7 +51,7 @@ def test_cancellation_leaves_nothing(where):
                 else:
                     while True:
                         time.sleep(0.001)
-                        job.turn(Priority.DECODE)
+                        job.requeue(Priority.DECODE)
             except JobCancelled:
                 state["unwound"] = True
                 raise

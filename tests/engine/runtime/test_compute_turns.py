@@ -30,7 +30,7 @@ def test_urgent_work_goes_first_and_equals_take_turns():
         def work(job, name, turns):
             for turn in range(turns):
                 order.append(f"{name}{turn}")
-                job.turn(job.priority)
+                job.requeue(job.priority)
 
         async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:
             nursery.start_soon(compute.run, Priority.PEER_DECODE, hold)
@@ -87,7 +87,7 @@ def low_share(monkeypatch, high: list[Priority], alone: int) -> float:
                 waiting.set()
                 all_queued.wait(60)
             slices.append(job.priority)
-            job.turn(job.priority)
+            job.requeue(job.priority)
 
     async def main():
         async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:

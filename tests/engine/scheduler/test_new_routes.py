@@ -36,6 +36,6 @@ def test_a_request_that_had_no_room_on_a_peer_does_not_wait_for_that_peers_step(
             backend.routes = replace(backend.routes, **CHANGES[change])
             await trio.sleep(0.5)
             assert first.busy and not first.computed
-            assert second.turn
+            assert second.step_number
 
     on_a_mesh(case, [1, 50])

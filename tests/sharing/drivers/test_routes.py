@@ -149,7 +149,9 @@ def test_no_other_node_would_have_answered_a_refused_request(members):
     mesh.publish()
     mesh.choose_routes()
     tables = {home: caches.routes for home, caches in mesh.caches.items()}
-    candidates = [mesh.nodes_of(home, one) for home, table in tables.items() for one in ((), table.usual, *table.roomy)]
+    candidates = [
+        mesh.nodes_of(home, one) for home, table in tables.items() for one in ((), table.usual, *table.overflow)
+    ]
     longest_tokens = max(map(mesh.tokens_on, candidates))
     for home, caches in mesh.caches.items():
         assert caches.tokens_max == longest_tokens

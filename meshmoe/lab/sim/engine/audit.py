@@ -156,7 +156,7 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
     layers = engine._layer_server
     if layers is None:
         return lambda: ""
-    before = {request: request.turn for request in scheduler._requests}
+    before = {request: request.step_number for request in scheduler._requests}
     queues = scheduler._steps.queues
     table = queues._table  # Asking `has_new_routes` would read the clock, and so let other threads run.
     avoided = queues._avoided
@@ -173,10 +173,10 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
             return "a request to admit"
         if queues._table is not table or queues._avoided != avoided:
             return ""
-        for request, turn in before.items():
+        for request, step_number in before.items():
             if request not in scheduler._requests:
                 return "a request to release"
-            if request.turn != turn:
+            if request.step_number != step_number:
                 return "a step to run"
         return ""
 

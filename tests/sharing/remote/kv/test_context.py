@@ -111,7 +111,7 @@ def test_a_node_answers_a_prompt_that_only_its_peers_route_holds(tmp_path, four_
             a = await mesh.add("a", four_layers, 1.0, kv_cache_bytes=size_bytes)
             b = await mesh.add("b", four_layers, 1.0, kv_cache_bytes=size_bytes)
             await mesh.settle()
-            monkeypatch.setattr(b.worker.routes, "_roomy", lambda *_: [("b", "b", "a", "a")])
+            monkeypatch.setattr(b.worker.routes, "_overflow", lambda *_: [("b", "b", "a", "a")])
             here, there = (node.worker.engine.backend for node in (a, b))
             with trio.fail_after(200):
                 await until(lambda: here.tokens_max == there.tokens_max > len(LONG) > here.blocks.tokens_max())
