@@ -19,12 +19,12 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from time import perf_counter
 
+import psutil
 import trio
 
 from meshmoe.lab.bench.servers.client import Client
 from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
 from meshmoe.lab.bench.servers.mesh_server import MeshOptions, MeshServer
-from meshmoe.lab.bench.servers.rows import Rows, Workload
 from tests.benchmarks.meshes import timeline
 
 ROWS = {
@@ -39,6 +39,10 @@ ROWS = {
 MESHES = {"pipeline": ["--capacity", "60%", "--groups", "off"], "group": ["--capacity", "60%"]}
 
 NODES = {"limit": ("first", "second"), "pipeline": ("home", "peer"), "group": ("leader", "follower")}
+
+WARM_UP_S = 5.0
+IDLE_PERCENT = 15
+IDLE_WAIT_S_MAX = 5
 
 
 async def tokens_per_s(clients, prompt_tokens, response_tokens, requests):
@@ -67,6 +71,25 @@ def make_cases(options, directory):
     return {"limit": separate} | {name: [client(NODES[name], [0, 1], MESHES[name])] for name in options.mesh or MESHES}
 
 
+async def start(client):
+    """Start a case's nodes, and use them until they have timed their cores and placed their experts."""
+    await client.server.start()
+    await client.server.wait_until_loaded()
+    warm_at_s = trio.current_time() + WARM_UP_S
+    while trio.current_time() < warm_at_s:
+        await client.time_requests(64, 32)
+    await client.server.wait_until_loaded()
+
+
+async def wait_until_idle():
+    """A node times its core and saves its KV cache once its requests have ended, which would slow the next case."""
+    psutil.cpu_percent()
+    for _ in range(IDLE_WAIT_S_MAX):
+        await trio.sleep(1)
+        if psutil.cpu_percent() < IDLE_PERCENT:
+            return
+
+
 async def has_group(client):
     status = await client.server.nodes[0].status()
     return bool(status["groups"]["groups"])
@@ -82,6 +105,7 @@ async def measure_row(name, cases, turns):
         if requests == 1 and response_tokens > 1:
             del timed["limit"]
         for case, clients in timed.items():
+            await wait_until_idle()
             began_s = perf_counter()
             speeds.setdefault(case, []).append(await tokens_per_s(clients, *ROWS[name]))
             spans.append(timeline.span("benchmark", case, name, began_s, perf_counter()))
@@ -101,7 +125,6 @@ async def measure_row(name, cases, turns):
 async def measure(options, directory):
     cases = make_cases(options, directory)
     clients = [client for own in cases.values() for client in own]
-    rows = Rows(options.model.absolute(), Workload((), directory, options.turns, restarts=0, warm_up_s=5.0))
     spans = []
     async with AsyncExitStack() as stack:
         for at, client in enumerate(clients):
@@ -110,7 +133,7 @@ async def measure(options, directory):
             began_s = perf_counter()
             async with trio.open_nursery() as nursery:
                 for client in own:
-                    nursery.start_soon(rows.first_start, client)
+                    nursery.start_soon(start, client)
             print(f"  {case}: ready after {perf_counter() - began_s:.0f} s", flush=True)
         for name in options.row or ROWS:
             spans += await measure_row(name, cases, options.turns)
