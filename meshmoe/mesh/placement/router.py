@@ -178,6 +178,7 @@ class Router:
     def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping]) -> Routes:
         """Choose the routes among the nodes of ``mesh``, given their resident experts and the groups at work."""
         home = mesh.nodes.index(self._node)
+        held = _with_lacking_layers(mesh, held, home)
         costs = self._layer_costs(mesh, held, published)
         layer_s = self._all_layers(costs.choices.layer_s[home], mesh.trunk_s)
         route = self._choose(mesh, costs, mesh.hop_s, layer_s, self.routes.decode)
@@ -497,3 +498,17 @@ def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:
     sent_s = rows * _LOGIT_BYTES * mesh.model.vocabulary * mesh.byte_s[there, here]
     lost_s = head_s[there] + sent_s + _WITHOUT_RELAY_S - head_s[here]
     return int(np.cumprod(lost_s <= head_s[here]).sum())
+
+
+def _with_lacking_layers(mesh: MeshCosts, held: Mask, home: int) -> Mask:
+    """Give a home node that can page the layers which lack experts, since it loads those that its requests need.
+
+    Their penalty would otherwise bring all routes within the margin of each other:
+    test_lost_layers_are_computed_at_home_and_the_others_stay_where_they_are.
+    """
+    if not mesh.can_page[home]:
+        return held
+    is_lacking = (mesh.model.exists & ~held.any(axis=0)).any(axis=1)
+    held = held & ~is_lacking[:, None]
+    held[home] |= mesh.model.exists & is_lacking[:, None]
+    return held

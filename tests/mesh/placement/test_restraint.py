@@ -11,6 +11,7 @@ from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.cost.token_time import LACK_S
 from meshmoe.mesh.placement.events import Changed, MessageReceived, Wake
 from meshmoe.mesh.placement.messages import PlanDecision, PlanProposal, PlanRow, pack_held
 from meshmoe.mesh.placement.planner import Planner
@@ -373,3 +374,12 @@ def test_a_route_for_long_prompts_stays_until_it_gains_nothing():
     assert Router("a", range(8)).update(slight, held, []).prefill is None
     router = Router("a", range(8))
     assert [router.update(mesh, held, []).prefill is not None for mesh in (clear, slight, none)] == [True, True, False]
+
+
+def test_lost_layers_are_computed_at_home_and_the_others_stay_where_they_are():
+    held = timed.holding(range(2), range(2, 4), range(6, 8))
+    held[2, 4, ::2] = True
+    mesh = timed.mesh_with(*[timed.machine(0.35)] * 3)
+    routes = Router("a", range(8)).update(mesh, held, [])
+    assert "".join(routes.decode) == "aabbaacc"
+    assert routes.token_s < LACK_S
