@@ -193,6 +193,7 @@ def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model
                 await until(lambda: (one := nodes[1].shared.commands.status().progress) is not None and one.done_bytes)
                 status = nodes[1].shared.commands.status()
                 assert status.is_download
+                assert status.total_bytes > 0.9 * model.stat().st_size, "a total counts the parts of all nodes"
                 assert status.progress.slowest in ("a", "b")
                 may_read.set()
             await all_serve(nodes, model)
