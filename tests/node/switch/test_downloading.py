@@ -16,12 +16,12 @@ import trio
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.library.hub.parts import HubParts
 from meshmoe.library.hub.staging import Staging
+from meshmoe.mesh import availability
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store import expert_store, incoming, partial
 from meshmoe.native import packed_cache
 from meshmoe.node.node import Node
 from meshmoe.node.switch import downloading
-from meshmoe.status import availability
 from tests.library.hub.hub_in_process import in_this_process
 from tests.library.hub.hub_support import COMMIT, REPO, Hub, open_hub
 from tests.model.store.stores import map_small_experts, small_gguf
