@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.engine.kvcache.layout import ROWS_MAX
-from meshmoe.routes.stages import PipelineCosts
+from meshmoe.routes.stages import PipelineCosts, Stage
 
 type Floats = NDArray[np.float64]
 
@@ -35,8 +35,9 @@ CHUNK_ROWS_MIN = 16
 _GROWTH = (None, 1.25, 1.6, 2.5)
 """The factors by which chunks may grow at the start, and shrink at the end. None stands for no change."""
 
-_UNEVEN_GAIN = 0.02
-"""Chunks grow or shrink only if that saves this share of the time. Equal stages never measure quite alike."""
+_STAGE_SPREAD = 1.3
+"""Chunks are planned as if each node might take so many times as long, but no longer than the slowest. Equal nodes
+measure that differently, and chunks that count on a faster one would then leave it behind."""
 
 _ROW_S_MIN = 1e-9
 """Stands in for the time of a row on a node without a prediction, such as one that computes no MoE layer."""
@@ -105,7 +106,7 @@ def chunk_plan(
     tokens = min(tokens, _HORIZON_CHUNKS * rows_max)
     least = -(-tokens // rows_max)
     most = max(least, min(tokens // CHUNK_ROWS_MIN, 2 * least + 24))
-    shares, is_uneven = _shapes(least, most)
+    shares = _shapes(least, most)
     rows = np.diff(_boundaries(costs, position, tokens, shares), prepend=0.0)
     rows[0] = np.diff(np.minimum(tokens, rows_max * np.arange(most + 1)))  # Rounding may make all others too large.
     before = np.broadcast_to(np.array(in_flight, float), (len(rows), len(in_flight)))
@@ -114,12 +115,12 @@ def chunk_plan(
     if in_flight:
         # Each plan would put off the growth again: test_planning_anew_for_each_chunk_loses_little.
         is_allowed &= (rows[:, 0] > in_flight[-1]) | (rows[:, 0] + CHUNK_ROWS_MIN >= rows.max(axis=1))
-    ends_s = np.where(is_allowed, ends_s * (1 + _UNEVEN_GAIN * is_uneven), np.inf)
+    ends_s = np.where(is_allowed, ends_s, np.inf)
     return [int(size) for size in rows[ends_s.argmin()] if size]
 
 
-def _shapes(least: int, most: int) -> tuple[Floats, NDArray[np.bool_]]:
-    """Return each chunk's share of the work as ``[shapes, most]``, and which shapes grow or shrink.
+def _shapes(least: int, most: int) -> Floats:
+    """Return each chunk's share of the work as ``[shapes, most]``.
 
     A shape with fewer chunks ends in zeros. The first one is there twice, so that the caller can replace it.
     """
@@ -134,7 +135,8 @@ def _shapes(least: int, most: int) -> tuple[Floats, NDArray[np.bool_]]:
             weights = np.minimum(weights, down ** (counts - 1 - index))
         shapes.append(weights)
     weights = np.vstack(shapes)
-    return weights / weights.sum(axis=1, keepdims=True), np.arange(len(weights)) >= len(counts)
+    shares: Floats = weights / weights.sum(axis=1, keepdims=True)
+    return shares
 
 
 def _boundaries(costs: PipelineCosts, position: int, tokens: int, shares: Floats) -> Floats:
@@ -153,12 +155,21 @@ def _ends_s(costs: PipelineCosts, rows: Floats, position: int) -> Floats:
     work = rows * (1 + middles / costs.attention_tokens)
     is_chunk = rows > 0
     left_s = np.zeros_like(rows)
-    for stage in costs.prefill:
+    for stage in _cautious(costs.prefill):
         own_s = is_chunk * stage.fixed_s + (rows if stage.node is None else work) * stage.row_s
         # A chunk begins when it has left the previous stage, and the previous chunk has left this one.
         busy_s = own_s.cumsum(axis=1)
         left_s = busy_s + np.maximum.accumulate(left_s - busy_s + own_s, axis=1)
     return left_s[:, -1]
+
+
+def _cautious(stages: Sequence[Stage]) -> list[Stage]:
+    """Return the stages with each node slowed by `_STAGE_SPREAD`, or until it takes as long as the slowest."""
+    times_s = [max(stage.time_s(ROWS_MAX), _ROW_S_MIN) for stage in stages]
+    return [
+        stage if stage.node is None else stage.scaled(min(_STAGE_SPREAD, max(times_s) / own_s))
+        for stage, own_s in zip(stages, times_s, strict=True)
+    ]
 
 
 def efficient_rows(costs: PipelineCosts) -> float:

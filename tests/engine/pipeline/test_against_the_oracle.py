@@ -112,11 +112,11 @@ def give_routes(home, router, line, rate_bytes_per_s):
     backend.routes = replace(table, usual=pipelines_of(home.node, routes.decode), prefill=prefill)
 
 
-def misjudged(line, node):
-    """Return the line as a probe finds it while another program takes half of a node's core."""
+def misjudged(line, node, slower=2):
+    """Return the line as a probe finds it while another program takes a part of a node's core."""
     devices = list(line.devices)
-    devices[node] = devices[node]._replace(layer_s=2 * devices[node].layer_s)
-    return line._replace(devices=devices, head_s=line.head_s * (2 if node == line.home else 1))
+    devices[node] = devices[node]._replace(layer_s=slower * devices[node].layer_s)
+    return line._replace(devices=devices, head_s=line.head_s * (slower if node == line.home else 1))
 
 
 def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probe_s=math.inf, probed=None):
@@ -202,6 +202,15 @@ def test_responses_find_their_cut_although_a_node_has_been_misjudged_all_along(m
     arrivals = [Arrival(0.0, 4, 96)] * responses
     took_s, _ = serve(model, line, arrivals, probed=misjudged(line, node))
     assert best_time_s(line, arrivals) / took_s >= 0.89
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [0, 1], ids=["the peer", "the home node"])
+def test_a_long_prompt_loses_little_to_a_node_that_seems_a_quarter_slower(model, node):
+    line = LINES["2 CPUs"]._replace(held=[range(6), range(6, LAYERS)])
+    arrivals = WORKLOADS["a long prompt"](line)
+    took_s, _ = serve(model, line, arrivals, probed=misjudged(line, node, 1.25))
+    assert best_time_s(line, arrivals) / took_s >= 0.97
 
 
 @pytest.mark.slow

@@ -111,6 +111,14 @@ def test_planning_anew_for_each_chunk_loses_little(knee, slower):
     assert end_s(costs, sizes) < 1.05 * end_s(costs, chunk_plan(costs, 2048, 256))
 
 
+@pytest.mark.parametrize("seems", [0.8, 0.9, 1.1, 1.25])
+def test_chunks_lose_little_if_one_of_two_equal_stages_only_seems_slower(seems):
+    """A plan that began with a quarter of the prompt took a tenth longer."""
+    true = costs_of((0.06, 0.0027), (0.06, 0.0027), attention_tokens=7000)
+    believed = costs_of((0.06 * seems, 0.0027 * seems), (0.06, 0.0027), attention_tokens=7000)
+    assert end_s(true, chunk_plan(believed, 2048, 1024)) < 1.01 * end_s(true, chunk_plan(true, 2048, 1024))
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_a_varying_speed_does_not_hide_the_fixed_part_of_a_step(seed):
     rng = Random(seed)
