@@ -20,6 +20,7 @@ class Need:
         victims: The models that have to give way. None is taken off the list before it has closed.
         passed_by: The models that have been loaded ahead of it.
         freed_bytes: The VRAM of its victim.
+        lent_before_bytes: What the KV caches had lent when the first of them gave way to it; None until then.
         earlier_loads: The models that were loading when it asked. Until they have, it holds no other model back.
     """
 
@@ -29,6 +30,7 @@ class Need:
     victims: list[Entry] = field(default_factory=list)
     passed_by: set[ModelKey] = field(default_factory=set)
     freed_bytes: int = 0
+    lent_before_bytes: int | None = None
     earlier_loads: list[Entry] | None = None
 
 

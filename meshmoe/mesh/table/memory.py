@@ -1,9 +1,11 @@
 """Decides which models give way to one that needs memory.
 
-A small model gets what the KV cache of a large one can spare, so that both stay loaded. Otherwise idle models close,
-the least recently used one first, and one with peers last, because all nodes must then unload it. If that is not
-enough, the fewest models in use stop taking requests, and close when theirs have ended. Nothing is closed for a model
-that would not fit anyway.
+A small model gets what the KV cache of a large one can spare, so that both stay loaded. It needs no more than its own
+size from that cache, even if memory was short before, because such an exchange leaves the node no worse off.
+
+Otherwise idle models close, the least recently used one first, and one with peers last, because all nodes must then
+unload it. If that is not enough, the fewest models in use stop taking requests, and close when theirs have ended.
+Nothing is closed for a model that would not fit anyway.
 
 Models load at the same time, so one whose drive stalls blocks no other. How much of its booking a loading model has
 taken is unknown, so all of it is subtracted from the free memory. A model that fits only without that waits for the
@@ -134,15 +136,19 @@ class Bookings:
         missing_now = -spare_bytes
         missing_after_idle = missing_now - _bytes_of(idle)
         missing_after_busy = missing_after_idle - _bytes_of(busy)
+        lent_bytes = sum(other.lent_bytes for other in entries)
+        borrowed_bytes = 0 if need.lent_before_bytes is None else max(0, lent_bytes - need.lent_before_bytes)
+        loan_bytes = min(missing_now, need.total_bytes - borrowed_bytes)
         may_wait = _may_wait(entry)
         optional_bytes = need.total_bytes - need.least_bytes
 
-        if missing_now <= 0:
-            yield from self._grant_ram(entry, earlier, spare_bytes)
-        elif missing_now <= sum(lendable.values()):
+        if missing_now <= 0 or (borrowed_bytes and loan_bytes <= 0):
+            yield from self._grant_ram(entry, earlier, max(0, spare_bytes))
+        elif 0 < loan_bytes <= sum(lendable.values()):
             lender = max(lendable, key=lendable.__getitem__)
             if not earlier:
-                yield _lend(lender, min(missing_now, lendable[lender]))
+                need.lent_before_bytes = lent_bytes - borrowed_bytes
+                yield _lend(lender, min(loan_bytes, lendable[lender]))
         elif missing_after_idle <= sum(size for lender, size in lendable.items() if lender not in idle):
             if not earlier:
                 _evict_one(idle, need)

@@ -1,6 +1,7 @@
 """The table of models and its one drain: single rules. The simulator runs them all together."""
 
 import math
+from collections import namedtuple
 from dataclasses import replace
 
 import msgspec
@@ -16,6 +17,8 @@ DAY = SharedModel("a" * 40, "day")
 NIGHT = SharedModel("b" * 40, "night")
 ALONE = MeshState((DAY,), DAY, DAY)
 IDLE = Unloading(Reason.IDLE, "a")
+
+LocalModel = namedtuple("LocalModel", "name")
 
 
 def serve(table, model, now, keep_alive_s=None):
@@ -131,6 +134,22 @@ def test_a_switch_has_the_same_drain():
     peers = with_peer(Target((7, "b"), NIGHT.digest), "drained").peers
     assert table.handle(replace(mesh, peers=peers), 4.0) == [events.Close(DAY, Unloading(Reason.TURN, other="night"))]
     assert table.may_change_model
+
+
+@pytest.mark.parametrize(("free_bytes", "loan_bytes"), [(150, 50), (130, 70), (0, 70)])
+def test_a_small_model_borrows_at_most_its_own_size_even_if_memory_was_short(free_bytes, loan_bytes):
+    def measured(lent_bytes):
+        models = {DAY: events.ModelMemory(1500 - lent_bytes, 0, 100 - lent_bytes, lent_bytes)}
+        return events.Measured(free_bytes, 130 - lent_bytes, models)
+
+    table = ModelTable(300.0, None, 300.0)
+    serve(table, DAY, 0.0)
+    embedder = LocalModel("embedder")
+    assert table.handle(events.Asked(Request(embedder)), 1.0) == [events.Open(embedder)]
+    table.handle(events.Needs(embedder, 70, 70), 1.0)
+    assert table.handle(measured(0), 1.0) == [events.Lend(DAY, loan_bytes)]
+    table.handle(events.Resized(DAY), 1.0)
+    assert table.handle(measured(loan_bytes), 1.0) == [events.Grant(embedder, 0)]
 
 
 def test_a_model_that_fails_is_loaded_again_but_not_in_a_loop():
