@@ -133,7 +133,8 @@ def test_a_machine_that_returns_with_less_memory_holds_only_what_fits():
     mesh.start("b")
     mesh.settle()
     assert 0 < resident(mesh, "b") <= 0.2 * EXPERTS
-    assert fetched(mesh, "c") <= before + 1  # Whether it takes one more depends on the order of events.
+    assert mesh.world.nodes["c"].placement.planner.version == 1
+    assert fetched(mesh, "c") <= before + 2  # Until the others have new plans, custody may use its overdraft of 3%.
 
 
 def test_a_tiny_and_slow_machine_changes_no_group_or_route():
