@@ -34,6 +34,7 @@ from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.mesh.gossip.roster import held_bitmaps
 from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.network.peers import Peers
 from meshmoe.sharing.remote.client import Client
 
@@ -101,6 +102,11 @@ class ExpertTimes(NamedTuple):
         """Combine two measurements by taking the minimum of each time, which is the less disturbed one."""
         return ExpertTimes(*map(min, self, other))
 
+    def improved(self, later: ExpertTimes) -> ExpertTimes:
+        """Like `least`, but ignore gains below the margin, because all nodes route again for any new figure."""
+        pairs = zip(self, later, strict=True)
+        return ExpertTimes(*(new_s if SETTINGS.is_faster(new_s, old_s) else old_s for old_s, new_s in pairs))
+
 
 async def measurements(
     engine: Engine, peers: Peers, client: Client, is_moving: Callable[[], bool] = bool
@@ -145,7 +151,7 @@ async def measurements(
         # Only one repetition follows the loading, because the gaps of a slow download would otherwise use up all.
         was_loading = was_loading and best is None and engine.pool.used_bytes != held_bytes
         was_moving = was_moving and is_moving()
-        best = times if best is None else times.least(best)
+        best = times if best is None else best.improved(times)
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
         yield best
         if not is_moving():  # Calls that wait behind weights would make this node seem far from all others.

@@ -92,7 +92,7 @@ class MeasuredRates:
 
     async def _calibrate_later(self) -> None:
         async for times in self._speeds.later_expert_times(self._engine, self._may_probe):
-            await self._adopt_times(times.least(self.times or times))
+            await self._adopt_times((self.times or times).improved(times))
 
     async def _adopt_times(self, times: ExpertTimes) -> None:
         if self._restored is not None and self._restored.setup == self.setup():  # The GPU may have failed.

@@ -122,3 +122,8 @@ def test_layers_that_leave_during_a_measurement_are_not_computed_again(passes, m
     layers_s = trio.run(main)
     assert computed == [range(8)] * passes
     assert sum(map(math.isfinite, layers_s)) == passes // calibration.TOKENS
+
+
+def test_a_slightly_better_measurement_changes_nothing_that_is_published():
+    before = ExpertTimes(1.0, 1.0, 1.0)
+    assert before.improved(ExpertTimes(0.98, 0.5, 2.0, 3.0)) == ExpertTimes(1.0, 0.5, 1.0, 3.0)
