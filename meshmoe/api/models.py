@@ -141,7 +141,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     state = state_of(request)
     lease = state.lease
     if lease is None:
-        return registry.loaded_mesh_model()
+        return registry.mesh.loaded()
     if state.model is None:
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
         using = registry.use(selection, keep_alive_s, lease.attempt)

@@ -134,8 +134,8 @@ def _check_changes(body: CreateBody, source: Modelfile) -> None:
 async def _store(request: Request, name: str, changes: CreateBody) -> None:
     """Store a model that has the layers of its source, except for the ``changes``."""
     registry = registry_of(request)
-    settings = None if registry.host is None else registry.host.settings
-    if settings is None or settings.models_dir is None or settings.local_memory_bytes == 0:
+    settings = registry.host.settings
+    if settings.models_dir is None or settings.local_memory_bytes == 0:
         raise RequestError("this node runs no local models: create the model on another node", http_status=409)
     if not changes.source:
         raise RequestError("the model to start from is missing: give its name", code="missing_required_parameter")
@@ -173,7 +173,7 @@ async def _download_named(request: Request, name: str) -> CatalogEntry | None:
     for row in await offered_models(request):
         if not is_among(name, row.names) and Names([Copy("member", row.full_name)]).owner(name) is None:
             continue
-        if row.shared is not None or registry.host is None or row.nodes[0] != registry.host.settings.node:
+        if row.shared is not None or row.nodes[0] != registry.host.settings.node:
             where = "the mesh" if row.shared is not None else f"node {row.nodes[0]}"
             raise RequestError(
                 f"another model is already named {name}, on {where}: choose another name", http_status=409

@@ -32,10 +32,11 @@ from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.library.inventory import ModelRow
 from meshmoe.model.files.ollama import license_of
-from meshmoe.node.local.directory import CurrentModel, Selection
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.loading import ModelCard, storage_of
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
+from meshmoe.node.table.shared import SharedDriver
 
 VERSION = "0.33.0"
 """The Ollama version to report. Some clients require a minimum version."""
@@ -110,14 +111,14 @@ async def running(request: Request) -> JsonResponse:
             models.append({**_entry(request, row), "expires_at": _expiry(copy.expires_s), **loaded})
     mesh = registry.mesh
     if not registry.shares_none and not registry.delays(Selection(mesh.model_name)) and _is_ready(mesh, models):
-        context_tokens = registry.loaded_mesh_model().context_tokens
+        context_tokens = registry.mesh.loaded().context_tokens
         loaded = {"size": service.status().model_bytes, "size_vram": 0, "context_length": context_tokens}
         shared = [_entry(request, row) for row in rows if row.shared and row.full_name == mesh.model_name]
         models[:0] = [{**one, "expires_at": _expiry(registry.shared_expires_s), **loaded} for one in shared]
     return JsonResponse({"models": models})
 
 
-def _is_ready(mesh: CurrentModel, others: list[dict[str, Any]]) -> bool:
+def _is_ready(mesh: SharedDriver, others: list[dict[str, Any]]) -> bool:
     """Return whether the shared model answers. If not, raise why, unless ``others`` are loaded, which do."""
     try:
         mesh.require_ready()
@@ -146,7 +147,7 @@ def _entry(request: Request, row: ModelRow) -> dict[str, Any]:
 
 
 def _family_of(service: Node) -> str:
-    source = getattr(service, "model_source", None)  # a program's own service has only its status
+    source = service.model_source
     if source is not None:
         return str(source.source.family)
     return "" if (model := service.status().model) is None else model.family
@@ -237,7 +238,7 @@ _CAPABILITIES = {"generate": "completion", "embed": "embedding", "rerank": "rera
 
 def _mesh_card(service: Node, model: ServedModel) -> ModelCard:
     has_vision = model.vision is not None and not model.vision.unsupported_reason
-    source = getattr(service, "model_source", None)
+    source = service.model_source
     storage = ("", "", "") if source is None else storage_of(source.source)
     return ModelCard(_family_of(service), model.context_tokens, model.tokenizer, model.sampling, has_vision, 0, storage)
 

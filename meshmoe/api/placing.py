@@ -76,9 +76,6 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
         caller_of(request).require(Permission.SOCKET, "giving a path")
     if body.path and (body.model or not Path(body.path).is_absolute()):
         raise RequestError("give either a model's name or an absolute path")
-    if registry.memory is None:  # a program's own service has only its one model
-        name = (await registry.select(body.model or body.path)).name
-        return ModelPlace(name, "shared", f"{name} is the only model")
     node: Node = request.app.state.service
     if body.download:
         caller_of(request).require(Permission.CHANGE_MODELS, "looking a model up on the hub")
@@ -125,7 +122,6 @@ async def _read_needs(node: Node, path: Path) -> ModelNeeds:
 
 async def _place(node: Node, name: str, needs: ModelNeeds, *, is_offered: bool = True) -> ModelPlace:
     """Decide for a model that is not loaded. One that ``is_offered`` can be named in a request to this node."""
-    assert node.models.memory is not None
     missing_bytes = await node.models.memory.missing_bytes(needs)
     is_offered = is_offered and node.settings.local_memory_bytes != 0
     if is_offered and not missing_bytes:

@@ -243,13 +243,10 @@ def _is_leftover(name: str) -> bool:
 
 def may_change_models(request: Request) -> bool:
     """Return whether a request may download, delete or switch models."""
-    return registry_of(request).host is not None and caller_of(request).permission >= Permission.CHANGE_MODELS
+    return caller_of(request).permission >= Permission.CHANGE_MODELS
 
 
 def _require_permission(request: Request, verb: str) -> NodeSettings:
     """Return the node's settings if the request `may_change_models`. Raises `RequestError`."""
-    host = registry_of(request).host
-    if host is None:
-        raise RequestError(f"this server cannot {verb} models", http_status=409)
     caller_of(request).require(Permission.CHANGE_MODELS, f"a request to {verb} a model")
-    return host.settings
+    return registry_of(request).host.settings

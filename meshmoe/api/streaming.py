@@ -107,7 +107,7 @@ class Dialect(ABC):
 def model_of(request: Request) -> ServedModel:
     """Return the model that `meshmoe.api.models.use_model` has given a request, or else the mesh's."""
     model: ServedModel | None = state_of(request).model
-    return model or request.app.state.models.loaded_mesh_model()
+    return model or request.app.state.models.mesh.loaded()
 
 
 def client_of(request: Request) -> str:

@@ -141,7 +141,7 @@ class _Table:
 
 
 def _shared_models(status: NodeStatus | None) -> list[SharedModelStatus]:
-    """Return the shared models. A node that is away from its mesh, or a program's own service, reports only one."""
+    """Return the shared models. A node that is away from its mesh reports only one."""
     if status is None or status.shared_models or (model := status.model) is None:
         return [] if status is None else status.shared_models
     size_bytes = model.trunk_bytes + model.expert_bytes_total

@@ -132,8 +132,7 @@ class Node:
             self.is_open.set()
         self.shared = SharedDriver(settings, last_run)
         self.switcher = self.shared.switcher
-        self.models = ModelRegistry(mesh=self.shared, host=self, shared=self.shared)
-        assert self.models.memory is not None
+        self.models = ModelRegistry(self, self.shared)
         self.memory = self.models.memory
         self.switcher.offer = self.memory.offer
         self.started_s = int(time.time())

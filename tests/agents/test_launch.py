@@ -30,10 +30,10 @@ sys.exit(7)
 def served(tmp_path, monkeypatch):
     service = ChattingService("")
     service.context_tokens = 40_960
-    service.api_access = lambda _: ApiAccess(host="0.0.0.0", port=4321)
     monkeypatch.setenv("MESHMOE_SOCKET", str(tmp_path / "m.sock"))
     monkeypatch.setenv("PATH", str(tmp_path))
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0), api_key="the-secret") as running:
+        service.api_access = lambda _: ApiAccess(host="0.0.0.0", port=4321)
         yield running
 
 

@@ -175,9 +175,9 @@ def socket_path(tmp_path_factory):
     interfaces = [name for _, name in socket.if_nameindex()]
     assert interfaces == ["lo"], "agents run only without a network: use `make test-agents`"
     service = ChattingService("")
-    service.api_access = lambda _: ApiAccess(host="127.0.0.1", port=1)
     path = tmp_path_factory.mktemp("node") / "s"
     with Served(service, path, ("127.0.0.1", 0), api_key=KEY):
+        service.api_access = lambda _: ApiAccess(host="127.0.0.1", port=1)
         yield path
 
 

@@ -10,10 +10,11 @@ from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.status.schema import LeaveProgress, NodeStatus
 from tests.api.scripted import ScriptedService
+from tests.api.stand_in import StandInNode
 from tests.engine.support import edge, edge_pool
 
 
-class EngineService:
+class EngineService(StandInNode):
     model_name = "edge-12m"
     model_aliases = ()
     fingerprint = "meshmoe-test"
@@ -38,9 +39,6 @@ class EngineService:
     @property
     def sampling(self) -> dict[str, float]:
         return self.engine.model.sampling
-
-    def require_ready(self) -> None:
-        pass
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
         return self.engine.generate(request)

@@ -22,7 +22,6 @@ from meshmoe.engine.generation import (
 )
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.serving.history import HistorySample
-from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.status.schema import (
     CoverageStatus,
     CustodyStatus,
@@ -37,6 +36,7 @@ from meshmoe.status.schema import (
     ServingStatus,
     TransferStatus,
 )
+from tests.api.stand_in import StandInNode
 
 TEXT = "the mesh answers with exactly the text that one big node would have written "
 
@@ -48,7 +48,7 @@ def tokenizer() -> Any:
     return AutoTokenizer.from_pretrained(bundled_model_dir())
 
 
-class ScriptedService:
+class ScriptedService(StandInNode):
     """Repeats TEXT, token by token, for as long as it is asked to."""
 
     model_name = "edge-12m"
@@ -82,7 +82,6 @@ class ScriptedService:
         self.leave_error: Exception | None = None
         self.chat_template: str | None = None
         self.sampling: dict[str, float] = {}
-        self.usage = UsageBook()
         self.samples: list[HistorySample] = []
         self.statuses = 0
         self.faults = {"timeouts": 2, "retries": 0}

@@ -20,7 +20,7 @@ from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import RequestError
 from meshmoe.library.created import CreatedModel, record_path
 from meshmoe.library.creating import save_created
-from meshmoe.node.local.registry import ModelRegistry
+from tests.api.stand_in import StandInRegistry
 from tests.library.hub.registry_support import LLAMA
 from tests.node.local.ollama_store import add_to_ollama
 from tests.node.local.support import install
@@ -66,7 +66,7 @@ def no_files():
 async def measure(directory, count):
     """Return the number of listed models, and the CPU seconds that each of `NAMES` takes."""
     host = SimpleNamespace(settings=fill(directory, count), network=None, model_source=None, worker=None, phase="idle")
-    registry = ModelRegistry(SimpleNamespace(model_name="", model_aliases=()), host)
+    registry = StandInRegistry(host, SimpleNamespace(model_name="", model_aliases=()))
     times_s = {}
     async with trio.open_nursery() as nursery:
         await nursery.start(registry.run)

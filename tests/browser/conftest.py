@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect, sync_playwright
 
+from meshmoe.api.admin import choices
 from tests.api.scripted import tokenizer
 from tests.api.serving import Served
 from tests.browser.support import ThreeNodes, url_of
@@ -77,6 +78,13 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
         context.close()
     assert not problems
     assert len(hosts) <= 1, hosts
+
+
+@pytest.fixture(autouse=True)
+def _no_models_to_manage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a node in this process from listing the machine's own models, and from offering to change them."""
+    monkeypatch.setattr(choices, "list_copies", list)
+    monkeypatch.setattr(choices, "may_change_models", lambda _: False)
 
 
 @pytest.fixture

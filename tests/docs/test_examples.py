@@ -23,7 +23,6 @@ from meshmoe.cli.settings.schema import options_by_key
 from meshmoe.core.system import system
 from meshmoe.core.system.macos import MacOS
 from meshmoe.library.recommended import recommended_model
-from meshmoe.mesh.gossip.messages import ApiAccess
 from tests import forked
 from tests.api.chatting import ChattingService
 from tests.api.serving import Served
@@ -177,7 +176,6 @@ def test_agents(lines, laptop):
     agent.chmod(0o700)
     service = ChattingService("Yes.")
     service.context_tokens = 131_072
-    service.api_access = lambda _: ApiAccess(host="127.0.0.1", port=int(laptop.port))
     with Served(service, laptop.home / "m.sock", ("127.0.0.1", int(laptop.port))) as served:
         laptop.environment |= {"MESHMOE_SOCKET": str(served.path), "PATH": f"{laptop.home}:{os.environ['PATH']}"}
         started, printed = (shell(laptop, line) for line in lines)

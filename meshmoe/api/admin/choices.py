@@ -94,9 +94,8 @@ class ModelChoices:
     async def listed(self, request: Request, status: NodeStatus) -> list[ModelRow]:
         """List all models, as ``meshmoe list`` does."""
         downloading = list(request.app.state.downloads.values())
-        search = list if registry_of(request).host is None else list_copies
         return await trio.to_thread.run_sync(
-            lambda: list_models(status, search(), downloading), limiter=self._scanning, abandon_on_cancel=True
+            lambda: list_models(status, list_copies(), downloading), limiter=self._scanning, abandon_on_cancel=True
         )
 
     async def estimate(self, request: Request, model: Copy | RecommendedModel, status: NodeStatus) -> ModelEstimate:

@@ -61,14 +61,15 @@ def announce_api(
 
 async def mesh_address(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/address``, only on the socket. Its fields are empty if there is no TCP port or no key."""
-    access_at = getattr(request.app.state.service, "api_access", None)  # a program's own service need not have one
-    access = ApiAccess() if access_at is None else access_at(())
+    node: Node = request.app.state.service
+    access = ApiAccess() if node.api_access is None else node.api_access(())
     return JsonResponse({"url": local_url(access) if access.port else "", "api_key": request.app.state.api_key or ""})
 
 
 async def mesh_fallbacks(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/fallbacks``, only on the socket: its user can read this node's API key anyway."""
-    network = getattr(request.app.state.service, "network", None)  # a program's own service need not have one
+    node: Node = request.app.state.service
+    network = node.network
     found: list[Fallback] = []
     if network is None or not (peers := network.peers.serving()):
         return JsonResponse(found)

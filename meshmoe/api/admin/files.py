@@ -20,7 +20,7 @@ async def member_files(request: Request) -> Response:
     """Answer a `FileRequest` with the members' offers, nearest first, or with the bytes that it asks for."""
     asked = decode_json(await request.body(), FileRequest)
     registry = registry_of(request)
-    network = None if registry.host is None else registry.host.network
+    network = registry.host.network
     if network is None or registry.forwarding is None:
         raise NotReadyError("this node is not connected to its mesh: try again in a moment")
     if asked.node:

@@ -15,7 +15,6 @@ The map of holders is the expensive part, so it is cached until holders, residen
 
 from __future__ import annotations
 
-import copy
 import io
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
@@ -82,7 +81,7 @@ async def one_model(request: Request) -> JsonResponse:
         names = [row.full_name, *(copy.name for copy in row.copies)]
         if selection.listed_name in names:
             return JsonResponse(_described(request, row))
-    return JsonResponse(_model(request, selection.name))  # a program's own service, which has no status yet
+    return JsonResponse(_model(request, selection.name))  # The status does not list it yet.
 
 
 def _described(request: Request, row: ModelRow) -> dict[str, Any]:
@@ -134,7 +133,7 @@ def _waiting_model(request: Request, name: str) -> dict[str, Any]:
 def _model(request: Request, name: str) -> dict[str, Any]:
     model = _listed(request, name, request.app.state.service.started_s)
     try:
-        service = registry_of(request).loaded_mesh_model()
+        service = registry_of(request).mesh.loaded()
         # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
         in_effect = resolve_settings(GenerationFields(), defaults_of(request), service).sampling
@@ -156,14 +155,9 @@ async def health(request: Request) -> JsonResponse:
     requests then, but a load balancer should prefer another one.
     """
     service: Node = request.app.state.service
-    try:
-        if registry_of(request).host is None:  # A program's own service has one model, which never sleeps.
-            registry_of(request).mesh.require_ready()
-        elif (refusal := service.refusal()) is not None:
-            raise copy.copy(refusal)
-    except MeshmoeError as error:
-        return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
-    if reason := getattr(service, "stall", ""):
+    refusal = service.refusal()
+    reason = service.stall if refusal is None else str(refusal)
+    if reason:
         return JsonResponse({"status": "unavailable", "reason": reason}, status_code=503)
     return JsonResponse({"status": "ok", "reason": ""})
 
@@ -231,8 +225,8 @@ async def tokens(request: Request) -> JsonResponse:
     keeper = _keeper(request)
     if request.method == "POST":
         body = await _body(request, NewTokenBody)
-        if isinstance(node := request.app.state.service, Node):
-            await node.open_to_network()
+        node: Node = request.app.state.service
+        await node.open_to_network()
         return JsonResponse(await _keeper(request).new_token(body.lifetime_s, body.label))
     return JsonResponse({"tokens": keeper.tokens()})
 
@@ -305,23 +299,22 @@ async def mesh_model(request: Request) -> ASGIApp:
     ``DELETE`` stops sharing or downloading the model with some ``name``, and answers ``{"done":true,"model":NAME}``.
     """
     body = await _body(request, UseModelBody)
+    service: Node = request.app.state.service
+    commands = service.shared.commands
     if request.method == "DELETE":
-        node = request.app.state.service
-        if isinstance(node, Node) and (name := node.shared.commands.cancel_download(body.name)):
+        if name := commands.cancel_download(body.name):
             return JsonResponse({"done": True, "model": name})
         model = registry_of(request).select_shared(body.name)
-        await while_wanted(request, partial(request.app.state.service.shared.commands.stop_sharing, model.digest))
+        await while_wanted(request, partial(commands.stop_sharing, model.digest))
         return JsonResponse({"done": True, "model": model.name})
     if body.path:
         caller_of(request).require(Permission.SOCKET, "giving a path")
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
         raise RequestError("give either an absolute path or a name")
-    service: Node = request.app.state.service
     if service.shared.waits_for_mesh:  # An unknown name would make the client download the model in vain.
         raise NotReadyError(
             f"node {service.settings.node} is away from its mesh: start another member to switch models"
         )
-    commands = service.shared.commands
     wanted: Path | ModelRef | str = Path(body.path)
     asked = body.asked
     if body.name and body.download:

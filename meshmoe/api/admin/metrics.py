@@ -37,8 +37,7 @@ async def metrics(request: Request) -> Response:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(await feed.next_status(), usage.shared_models))
     registry.register(_KeyCollector(usage.of_node()))
-    if registry_of(request).host is not None:
-        registry.register(_LocalModelCollector(registry_of(request).table, usage.local_models))
+    registry.register(_LocalModelCollector(registry_of(request).table, usage.local_models))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 

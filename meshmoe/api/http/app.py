@@ -7,7 +7,7 @@ from functools import cache, partial
 from hashlib import sha256
 from importlib import resources
 from importlib.resources.abc import Traversable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -74,11 +74,8 @@ from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.mesh.admission.status import TokenStatus
 from meshmoe.node.leaving import StartCheck
-from meshmoe.node.local.directory import CurrentModel
-from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
 from meshmoe.node.serving.history import HistorySample
-from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.status.schema import NodeStatus
 
 
@@ -128,28 +125,24 @@ def build_app(
     app.state.chats = chats or ChatKeeper(None)
     app.state.people = people
     app.state.check_start = check_start
-    app.state.usage = getattr(service, "usage", None) or UsageBook()
+    app.state.usage = service.usage
     app.state.request_queue = _request_queue(service)
     app.state.vector_queue = VectorQueue()
     app.state.downloads = {}
     app.state.choices = ModelChoices()
     app.state.tokenizers = WeakKeyDictionary()
-    # Anything that implements `ServedModel` and `CurrentModel` can be served too, without local models.
-    app.state.models = getattr(service, "models", None) or ModelRegistry(cast("CurrentModel", service))
-    app.state.models.handler = partial(serve_forwarded, app)
-    host = app.state.models.host
-    allows_pull = host is not None and host.settings.allow_pull
-    keys = getattr(service, "keys", None)
+    app.state.models = service.models
+    service.models.handler = partial(serve_forwarded, app)
     gate = Gate(
         app,
         api_key,
         origins,
         networks,
         app.state.owner,
-        allows_pull=allows_pull,
-        keys=keys,
+        allows_pull=service.settings.allow_pull,
+        keys=service.keys,
         needs_key=needs_key,
-        memory=app.state.models.request_memory,
+        memory=service.models.request_memory,
     )
     if not origins:
         return gate
@@ -157,10 +150,7 @@ def build_app(
     return CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
 
 
-def _request_queue(service: object) -> RequestQueue:
-    if not isinstance(service, Node):
-        return RequestQueue()
-
+def _request_queue(service: Node) -> RequestQueue:
     def count_nodes() -> int:
         return 1 if service.network is None else len(service.network.gossip.view.nodes)
 

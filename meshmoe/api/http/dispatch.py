@@ -209,7 +209,7 @@ def _lenient_keep_alive_s(value: object) -> float | None:
 
 def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
     """Return the terms on which this node answers a forwarded request. None if its copy is the reference."""
-    if head.expected is None or registry.host is None:
+    if head.expected is None:
         return None
     return Attempt(registry.host.settings.node, head.patience, head.expected, head.context_tokens_min)
 

@@ -150,7 +150,6 @@ class Failover:
 
     async def _try_all(self) -> bool:
         """Return whether the response is complete. All nodes get another try whenever the stream has advanced."""
-        assert self._registry.host is not None
         follows_urls = bool(self._registry.host.settings.images_from)
         path = self._request.url.path
         self._work = workload_of(path, self._body, is_vector=self._is_vector, follows_urls=follows_urls)
@@ -248,7 +247,7 @@ class Failover:
 
     async def _forward(self, attempt: Attempt, send: Send) -> None:
         """Send the request to a peer, and its response to ``send``. Raises `PeerError`."""
-        assert self._registry.forwarding is not None and self._registry.host is not None
+        assert self._registry.forwarding is not None
         own = defaults_of(self._request)
         body = self._body + self._bridge.journal
         head = RequestHead(

@@ -54,7 +54,6 @@ from meshmoe.core.process.kept_sockets import (
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.mesh.gossip.messages import ApiAccess
-from meshmoe.network.key_directory import KeyDirectory
 from meshmoe.node.leaving import StartCheck
 from meshmoe.node.node import Node
 from meshmoe.node.serving.accepted import AcceptedRequests
@@ -140,20 +139,17 @@ async def serve_api(
         listening = {local_address(socket_path): stack.enter_context(local.dup())}  # trio closes the original
         listeners = []
         http_address = None
-        state_dir = service.settings.state_dir if isinstance(service, Node) else None
+        state_dir = service.settings.state_dir
         needs_key = api_key is not None or (http is not None and not is_loopback_name(http[0]) and not networks)
         if http is not None:
-            keyed = api_key is not None or bool(networks) or isinstance(service, Node)
-            port = stack.enter_context(listen_http(*http, keyed=keyed))
+            port = stack.enter_context(listen_http(*http, keyed=True))  # `needs_key` keeps strangers out.
             listening[tcp_address(*http)] = stack.enter_context(port.dup())
             listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
             http_address = port.getsockname()[:2]
-        if isinstance(service, Node):
-            announce_api(
-                service, socket_path, http_address, api_key, networks, has_tls=tls is not None, needs_key=needs_key
-            )
+        has_tls = tls is not None
+        announce_api(service, socket_path, http_address, api_key, networks, has_tls=has_tls, needs_key=needs_key)
         owner = owner or OwnerAccess(state_dir)
-        owner.url = _page_url_at_api(state_dir, http_address, has_tls=tls is not None)
+        owner.url = _page_url_at_api(state_dir, http_address, has_tls=has_tls)
         server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key, check_start=check_start)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.chats.run)
@@ -201,10 +197,9 @@ class _Server:
         self._accepted = service.models.accepted if check_start is not None and not uses_port() else None
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        self.chats = ChatKeeper(None if owner is None else owner.state_dir, getattr(service, "deleted_chats", None))
-        self.people = People(self.chats, getattr(service, "keys", None) or KeyDirectory())
-        if isinstance(service, Node):
-            service.usage.count_chats = lambda: self.chats.counts
+        self.chats = ChatKeeper(None if owner is None else owner.state_dir, service.deleted_chats)
+        self.people = People(self.chats, service.keys)
+        service.usage.count_chats = lambda: self.chats.counts
         app = build_app(
             service,
             self.feed,

@@ -28,7 +28,7 @@ from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
 from meshmoe.library.matching import Copy, is_default, not_found, resolve
-from meshmoe.node.local.directory import CurrentModel
+from meshmoe.node.table.shared import SharedDriver
 
 
 async def read_request[Body: GenerationFields](request: Request, body_type: type[Body]) -> Body:
@@ -47,13 +47,12 @@ async def read_request[Body: GenerationFields](request: Request, body_type: type
 
 def defaults_of(request: Request) -> RequestDefaults:
     """Return the defaults of the node that the client talks to, even if a peer answers for it."""
-    service = request.app.state.service
-    own: RequestDefaults = getattr(service, "defaults", None) or RequestDefaults()  # A program's own may have none.
+    own: RequestDefaults = request.app.state.service.defaults
     sent = state_of(request).defaults
     return own if sent is None else sent
 
 
-def require_model(service: CurrentModel, name: str | None) -> None:
+def require_model(service: SharedDriver, name: str | None) -> None:
     """Check that ``name`` refers to the given model.
 
     Raises:

@@ -65,31 +65,6 @@ class Host(Protocol):
         """What it is doing."""
 
 
-class _NoHost:
-    """Stands in for the node of a program's own service."""
-
-    settings: NodeSettings
-    network = None
-    model_source = None
-    worker = None
-    phase = "starting"
-
-
-class CurrentModel(Protocol):
-    """The mesh's current model, whether it is loaded or not; see `SharedDriver`."""
-
-    @property
-    def model_name(self) -> str:
-        """The name under which it is listed; empty until it is known."""
-
-    @property
-    def model_aliases(self) -> Sequence[str]:
-        """Its other names in that list."""
-
-    def require_ready(self) -> None:
-        """Raise `MeshmoeError` unless it would serve a request without any wait."""
-
-
 class Selection(NamedTuple):
     """The model that a name selects.
 
@@ -150,34 +125,28 @@ class _Index(NamedTuple):
 class ModelDirectory:
     """The mesh's shared models, this node's local ones, and those that its peers announce.
 
-    Without a ``host`` node, there are no local models. All methods need the trio thread.
+    All methods need the trio thread.
     """
 
-    def __init__(self, mesh: CurrentModel, host: Host | None, shared: SharedDriver | None) -> None:
+    def __init__(self, host: Host, mesh: SharedDriver) -> None:
         self.mesh = mesh
         self.host = host
         self.references = References()
         """What the names have meant so far."""
-        self._switcher = None if shared is None else shared.switcher
-        self._shared = shared
+        self._switcher = mesh.switcher
         self._usage = Usage()
         self._saving = trio.Lock()
         self._listing = Listing(self._note_scan)
         self._indexed: tuple[object, _Index] | None = None
 
     @property
-    def _node(self) -> Host:
-        return self.host or _NoHost()
-
-    @property
     def _entries(self) -> dict[str, CatalogEntry]:
         """The listed models that clients and peers may see, which with ``--local-memory off`` are none."""
-        is_off = self.host is not None and self.host.settings.local_memory_bytes == 0
-        return {} if is_off else self._listing.entries
+        return {} if self.host.settings.local_memory_bytes == 0 else self._listing.entries
 
     @property
     def _history(self) -> ModelHistory:
-        return ModelHistory() if self._switcher is None else self._switcher.files.history
+        return self._switcher.files.history
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
@@ -200,7 +169,7 @@ class ModelDirectory:
         await self._listing.refresh(is_needed=True)
         if (name := self._name_at(path, real_path)) is not None:
             return name
-        name = await trio.to_thread.run_sync(_checked_name, path, self._node.settings.cache_dir)
+        name = await trio.to_thread.run_sync(_checked_name, path, self.host.settings.cache_dir)
         replaced = self._entries.get(name)  # of two files with one name, the one that was run last is meant
         others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
         await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
@@ -210,7 +179,7 @@ class ModelDirectory:
         return name
 
     def _name_at(self, path: Path, real_path: Path) -> str | None:
-        source = self._node.model_source
+        source = self.host.model_source
         if source is not None and source.path is not None and _is_same_model((path, real_path), source.places):
             return self.mesh.model_name
         own = (one for one in self._own().values() if not one.created)
@@ -219,11 +188,11 @@ class ModelDirectory:
     @property
     def _offers_bundled(self) -> bool:
         """Whether a request may name the bundled model, as it may on a node that was started without arguments."""
-        return self.shares_none and self._node.settings.local_memory_bytes != 0
+        return self.shares_none and self.host.settings.local_memory_bytes != 0
 
     async def note_run(self, name: str) -> None:
         """Make a model the one that ``default`` means while there is no shared one."""
-        if self.host is not None and name != self._usage.last_name:
+        if name != self._usage.last_name:
             await self._save(msgspec.structs.replace(self._usage, last_name=name))
 
     async def adopt_last_shared(self, history: ModelHistory) -> None:
@@ -240,17 +209,17 @@ class ModelDirectory:
         self._listing.catalog.added = usage.paths
         with trio.CancelScope(shield=True):  # the client of a finished response may already have gone
             async with self._saving:
-                await trio.to_thread.run_sync(write_usage, self._node.settings.state_dir, self._usage)
+                await trio.to_thread.run_sync(write_usage, self.host.settings.state_dir, self._usage)
 
     # -- names -------------------------------------------------------------------------------------------------------
 
     def _index(self) -> _Index:
         """Return the index of all names. It is built again only if something that it depends on has changed."""
-        network = self._node.network
+        network = self.host.network
         announced = [view.models for view in self._serving_peers().values()]
         absent = [] if network is None else network.peers.roster.unavailable(network.gossip.view.nodes)
         remembered = [(record.models or {}, record.preceding) for record in absent]
-        shared = self._node.model_source, self._shared_models(), self.mesh.model_name, self.mesh.model_aliases
+        shared = self.host.model_source, self.mesh.models(), self.mesh.model_name, self.mesh.model_aliases
         key = self._entries, announced, remembered, shared, self._history.models
         index = self._indexed[1] if self._indexed is not None and self._indexed[0] == key else None
         if index is None:
@@ -266,7 +235,7 @@ class ModelDirectory:
         return index
 
     def _build_index(self, members: Sequence[Copy]) -> _Index:
-        digests = {model.digest for model in self._shared_models()}
+        digests = {model.digest for model in self.mesh.models()}
         refs = [one.ref for one in self._history.ledger.shared_models if one.ref.digest in digests]
         waiting = {ref.digest: ref for ref in refs if ref.digest != self._open_digest}
         first = list(self._shared_copies(waiting))
@@ -291,7 +260,7 @@ class ModelDirectory:
     def _shared_copies(self, waiting: dict[str, ModelRef]) -> Iterator[Copy]:
         """Yield all names of the shared models, beginning with the one that this node has open."""
         names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
-        if (source := self._node.model_source) is None:
+        if (source := self.host.model_source) is None:
             yield from (Copy("mesh", name) for name in names)
         elif names:
             names += [source.origin.partition("@")[0], source.origin, source.hub_name]
@@ -302,7 +271,7 @@ class ModelDirectory:
 
     def _places_of(self, digest: str) -> tuple[Path, Path]:
         """Return where this node has a shared model's files, as `ModelSource.places` does."""
-        if (source := self._node.model_source) is not None and digest == self._open_digest:
+        if (source := self.host.model_source) is not None and digest == self._open_digest:
             return source.places
         known = self._history.of_digest(digest)
         path = Path("" if known is None else known.path)
@@ -326,7 +295,7 @@ class ModelDirectory:
 
     @property
     def _open_digest(self) -> str:
-        source = self._node.model_source
+        source = self.host.model_source
         return "" if source is None else source.manifest.model_digest
 
     def mesh_names(self, digest: str = "") -> list[str]:
@@ -346,7 +315,7 @@ class ModelDirectory:
     def _of_peers(self, name: str | None = None) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
         """Return the peers' local models by name, or only one. The reference comes first, then the oldest member."""
         views = self._serving_peers()
-        members = self._node.network.peers.roster.records if self._node.network is not None else {}
+        members = self.host.network.peers.roster.records if self.host.network is not None else {}
         names = self._index().theirs if name is None else {name}
         ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
         pairs = [(view, model) for view in ordered for model in view.models if model.name in names]
@@ -363,7 +332,7 @@ class ModelDirectory:
     def _unavailable(self) -> dict[str, list[MemberRecord]]:
         """Return, by model name, the members that have a local model but take no requests now."""
         found: dict[str, list[MemberRecord]] = {}
-        if (network := self._node.network) is not None:
+        if (network := self.host.network) is not None:
             names = self._index().theirs
             for record in network.peers.roster.unavailable(network.gossip.view.nodes):
                 for name in filter(names.__contains__, record.models or ()):
@@ -377,21 +346,21 @@ class ModelDirectory:
 
     def _absence(self, name: str, holders: Sequence[MemberRecord]) -> NotReadyError:
         """Build the refusal for a model that only unavailable members have."""
-        assert self._node.network is not None
-        if running := [record.node for record in holders if record.node in self._node.network.gossip.view.nodes]:
+        assert self.host.network is not None
+        if running := [record.node for record in holders if record.node in self.host.network.gossip.view.nodes]:
             return NotReadyError(f"{name} is on node {running[0]}, which is unavailable now: try again in a moment")
         age = format_age(time.time() - holders[0].seen_s)
         where = f"node {holders[0].node}, which is unavailable (last seen {age})"
         if len(holders) > 1:
             where = f"nodes {last_seen(holders, time.time())}, which are unavailable"
         nodes = [record.node for record in holders]
-        peers = self._node.network.peers
-        advice = start_advice(peers.roster, self._node.network.gossip.view.nodes, nodes, is_one_enough=True)
+        peers = self.host.network.peers
+        advice = start_advice(peers.roster, self.host.network.gossip.view.nodes, nodes, is_one_enough=True)
         return NotReadyError(f"{name} is on {where}: {advice}")
 
     def only_models(self) -> dict[NodeId, list[str]]:
         """Return, for each running or absent member that has any, its local models that no other serving node has."""
-        if (network := self._node.network) is None:
+        if (network := self.host.network) is None:
             return {}
         shared = self._index().shared  # what a shared model needs is in `PeerStatus.turn_needs`
         found = network.peers.roster.only_models(network.gossip.view.nodes)
@@ -406,7 +375,7 @@ class ModelDirectory:
         return sorted(names | {name for name, holders in away if (holders[0].models or {}).get(name) == kind})
 
     def _serving_peers(self) -> dict[NodeId, NodeView]:
-        views = self._node.network.peers.serving() if self._node.network is not None else {}
+        views = self.host.network.peers.serving() if self.host.network is not None else {}
         return {node: view for node, view in views.items() if view.takes_requests}
 
     # -- the shared models -------------------------------------------------------------------------------------------
@@ -422,18 +391,13 @@ class ModelDirectory:
         members = [Copy("member", name) for name in self._of_peers()]
         return Names([*entries, *served, *self._index().former.copies, *members])
 
-    def _shared_models(self) -> tuple[SharedModel, ...]:
-        return () if self._shared is None else self._shared.models()
-
     def shared_status(self) -> list[SharedModelStatus]:
         """List the models that the mesh shares, the default one first."""
-        if self._shared is None:
-            return []
-        current = self._shared.current()
+        current = self.mesh.current()
         refs = {known.ref.digest: known.ref for known in self._history.models}
         refs |= {one.ref.digest: one.ref for one in self._history.ledger.shared_models}
         found = []
-        for place, model in enumerate(self._shared_models()):
+        for place, model in enumerate(self.mesh.models()):
             ref = refs.get(model.digest)
             names = self.mesh_names(model.digest)
             status = SharedModelStatus(
@@ -442,7 +406,7 @@ class ModelDirectory:
                 size_bytes=0 if ref is None else ref.trunk_bytes + ref.expert_bytes_total,
                 is_current=model == current,
                 is_default=place == 0,
-                may_sleep=model == current and self._shared.machine.shared.may_sleep,
+                may_sleep=model == current and self.mesh.machine.shared.may_sleep,
                 short_name=self._short_name(names),
                 aliases=[name for name in names if name != model.name],
             )
@@ -452,17 +416,17 @@ class ModelDirectory:
     @property
     def shares_none(self) -> bool:
         """Whether the node has started, and its mesh shares no model."""
-        return self._node.phase == "idle"
+        return self.host.phase == "idle"
 
     @property
     def has_only_unshared(self) -> bool:
         """Whether no shared model is about to appear: there is none, or the node is away from its mesh without it."""
-        return self.shares_none or (self._shared is not None and self._shared.waits_for_mesh)
+        return self.shares_none or self.mesh.waits_for_mesh
 
     @property
     def default_name(self) -> str:
         """The model that ``default`` means: the shared one, or else the last one that was run. It may be empty."""
-        if shared := self._shared_models():
+        if shared := self.mesh.models():
             return shared[0].name
         return self._usage.last_name if self.shares_none else self.mesh.model_name
 

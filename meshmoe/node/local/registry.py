@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import trio
@@ -20,7 +20,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.local.cards import Cards
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.local.copying import FILES_PATH, FileServer
-from meshmoe.node.local.directory import CurrentModel, Host, Selection
+from meshmoe.node.local.directory import Host, Selection
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.loading import ModelCard, card_of, open_local_model, read_card
 from meshmoe.node.local.ranking import Attempt
@@ -28,7 +28,7 @@ from meshmoe.node.local.references import References
 from meshmoe.node.local.selecting import ModelSelector
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.local.usage import read_usage
-from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
+from meshmoe.node.served_model import leaving_error, switching_error
 from meshmoe.node.serving.accepted import AcceptedRequests
 from meshmoe.node.serving.request_memory import RequestMemory
 from meshmoe.node.table.runner import Runner
@@ -50,8 +50,8 @@ class ModelRegistry(ModelSelector):
         changing: Held while a request creates or deletes a model.
     """
 
-    def __init__(self, mesh: CurrentModel, host: Host | None = None, shared: SharedDriver | None = None) -> None:
-        super().__init__(mesh, host, shared)
+    def __init__(self, host: Host, mesh: SharedDriver) -> None:
+        super().__init__(host, mesh)
         self.accepted = AcceptedRequests()
         self.request_memory = RequestMemory(
             lambda: sum(one.account.usage().promised_bytes for one in self.table.runners.values() if one.model)
@@ -68,14 +68,14 @@ class ModelRegistry(ModelSelector):
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
-        settings = self._node.settings
+        settings = self.host.settings
         self._listing.catalog = Catalog.of_node(settings)
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
         self._listing.catalog.added = self._usage.paths
         async with trio.open_nursery() as nursery:
             await nursery.start(self.table.run, self._open)
-            self.spreading = Spreading(self, self._node, nursery)
+            self.spreading = Spreading(self, self.host, nursery)
             self.table.on_use = self.spreading.wake
             self.references.on_change = self.spreading.wake
             nursery.start_soon(self.spreading.run)
@@ -95,15 +95,13 @@ class ModelRegistry(ModelSelector):
         self.announce()
         if self.spreading is not None:
             self.spreading.wake()  # A peer may have got one of the loaded models.
-        if self._node.network is not None:  # A member that has been listed must be remembered, however soon it fails.
-            self._node.network.roster.observe()
+        if self.host.network is not None:  # A member that has been listed must be remembered, however soon it fails.
+            self.host.network.roster.observe()
 
     # -- using a model -----------------------------------------------------------------------------------------------
 
     def departure(self) -> NotReadyError | None:
         """Return the error for a new request if the node is about to restart, or is leaving."""
-        if self.host is None:
-            return None
         if self.accepted.is_paused:
             return NotReadyError(f"node {self.host.settings.node} is restarting: try again in a moment")
         return leaving_error(self.host.settings.node) if self.host.phase == "leaving" else None
@@ -129,9 +127,6 @@ class ModelRegistry(ModelSelector):
         Raises:
             MeshmoeError: It does not fit or cannot be loaded, does not meet the terms, or the node is starting.
         """
-        if selection.is_mesh_model and self._shared is None:
-            yield self.mesh
-            return
         if selection.is_mesh_model:
             if (key := self._key_of(selection)) is None:
                 raise switching_error()
@@ -140,8 +135,8 @@ class ModelRegistry(ModelSelector):
             return
         assert selection.entry is not None
         if self.spreading is None:
-            raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
-        attempt = attempt or Attempt(self._node.settings.node)
+            raise NotReadyError(f"node {self.host.settings.node} is {self.host.phase}: try again in a moment")
+        attempt = attempt or Attempt(self.host.settings.node)
         may_load = attempt.patience is not Patience.LOADED
         self._note_use(selection.entry)
         request = Request(selection.entry.weights, attempt.patience is Patience.WAIT)
@@ -159,10 +154,6 @@ class ModelRegistry(ModelSelector):
         async with holding as model:
             yield model
 
-    def loaded_mesh_model(self) -> ServedModel:
-        """Return the mesh's current model without holding it. Raises `MeshmoeError` if it is not open."""
-        return cast(ServedModel, self.mesh) if self._shared is None else self._shared.loaded()
-
     def _note_use(self, entry: CatalogEntry) -> None:
         self._used.pop(entry, None)
         self._used[entry] = None
@@ -173,29 +164,29 @@ class ModelRegistry(ModelSelector):
 
     def _key_of(self, selection: Selection) -> SharedModel | None:
         """Return which shared model a selection is, if it is one and the mesh's models are known."""
-        if not selection.is_mesh_model or self._shared is None:
+        if not selection.is_mesh_model:
             return None
-        return selection.shared or self._shared.current()
+        return selection.shared or self.mesh.current()
 
     def delays(self, selection: Selection) -> bool:
         """Return whether `use` would make a request wait for a model of this node."""
         if selection.entry is not None:
             return self.table.machine.delays(selection.entry.weights)
-        if self._shared is None or (key := self._key_of(selection)) is None:
+        if (key := self._key_of(selection)) is None:
             return False
-        self._shared.update()
+        self.mesh.update()
         return self.table.machine.delays(key)
 
     @property
     def shared_expires_s(self) -> int | None:
         """The Unix time at which the idle shared model sleeps; None for never."""
         key = self._key_of(Selection(""))
-        return None if key is None or self._shared is None else self._shared.expires_s(key)
+        return None if key is None else self.mesh.expires_s(key)
 
     async def unload(self, selection: Selection) -> None:
         """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""
-        if self._shared is not None and (key := self._key_of(selection)) is not None:
-            await self._shared.unload(key)
+        if (key := self._key_of(selection)) is not None:
+            await self.mesh.unload(key)
         elif selection.entry is not None:
             await self.table.unload(selection.entry.weights)
 
@@ -210,19 +201,19 @@ class ModelRegistry(ModelSelector):
     @asynccontextmanager
     async def open_source(self, selection: Selection) -> AsyncIterator[ModelSource]:
         """Open this node's files of a shared model for the duration of the block. Raises `MeshmoeError`."""
-        source = self._node.model_source
+        source = self.host.model_source
         key = selection.shared
         async with AsyncExitStack() as stack:
-            if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
+            if key is not None and (source is None or key != key_of(source)):
                 source = await stack.enter_async_context(self._switcher.files.open_shared(key.digest))
             if source is None:
-                node = self._node.settings.node
+                node = self.host.settings.node
                 raise NotReadyError(f"node {node} has no files of {selection.name} yet: try again")
             yield source
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""
-        return await self._cards.get(entry, partial(read_card, entry, self._node.settings.cache_dir))
+        return await self._cards.get(entry, partial(read_card, entry, self.host.settings.cache_dir))
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until the `accepted` requests have been answered, by whichever node, and unload all models."""
@@ -233,7 +224,7 @@ class ModelRegistry(ModelSelector):
             await self.table.drain()
 
     def _open(self, runner: Runner) -> Any:
-        return open_local_model(runner, self._node.settings)
+        return open_local_model(runner, self.host.settings)
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
         if head.path == PRELOAD_PATH:
@@ -251,7 +242,7 @@ class ModelRegistry(ModelSelector):
 
     def status(self) -> list[LocalModelStatus]:
         """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
-        own = [(self._node.settings.node, model) for model in self._describe_own()]
+        own = [(self.host.settings.node, model) for model in self._describe_own()]
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
         return [_status_of(node, model, self._short_name([model.name])) for node, model in own + theirs]
 
@@ -260,7 +251,7 @@ class ModelRegistry(ModelSelector):
         if not self._offers_bundled:
             return []
         found = await trio.to_thread.run_sync(Catalog(None, [bundled_model_dir()]).scan)
-        return [_status_of(self._node.settings.node, _info_of(entry)) for entry in found.values()]
+        return [_status_of(self.host.settings.node, _info_of(entry)) for entry in found.values()]
 
     def encoder_backends(self) -> dict[str, str]:
         """Return what computes this node's loaded embedding models, and the vision encoders of its unshared models."""
@@ -297,7 +288,7 @@ class ModelRegistry(ModelSelector):
 
     def announce(self) -> None:
         """Publish this node's local models if they have changed. Peers use them only while this node is serving."""
-        if (network := self._node.network) is None:
+        if (network := self.host.network) is None:
             return
         announced = LocalModels.of(self._describe_own())
         if announced.models != network.gossip.view.nodes[network.peers.node].models:

@@ -12,10 +12,9 @@ from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.names import listed
 from meshmoe.node.local.catalog import CatalogEntry
-from meshmoe.node.local.directory import CurrentModel, Host, ModelDirectory, Selection
+from meshmoe.node.local.directory import Host, ModelDirectory, Selection
 from meshmoe.node.local.memory import ModelMemory
 from meshmoe.node.served_model import switching_error
-from meshmoe.node.table.driver import TableDriver
 from meshmoe.node.table.shared import SharedDriver, key_of
 
 
@@ -24,19 +23,18 @@ class ModelSelector(ModelDirectory):
 
     Attributes:
         table: Loads and unloads the models, and holds the requests that wait for them.
-        memory: Says where a further model would fit; None without ``shared``.
+        memory: Says where a further model would fit.
     """
 
-    def __init__(self, mesh: CurrentModel, host: Host | None, shared: SharedDriver | None) -> None:
-        super().__init__(mesh, host, shared)
-        self.table = shared.table if shared is not None else TableDriver.of(None if host is None else host.settings)
-        self.memory = None if shared is None or host is None else ModelMemory(host.settings, shared)
+    def __init__(self, host: Host, mesh: SharedDriver) -> None:
+        super().__init__(host, mesh)
+        self.table = mesh.table
+        self.memory = ModelMemory(host.settings, mesh)
 
     @property
     def is_unsettled(self) -> bool:
         """Whether the node is starting or switching, so that it does not know all models now."""
-        if self._shared is not None:
-            self._shared.update()
+        self.mesh.update()
         return self.table.machine.is_unsettled
 
     async def wait(self) -> None:
@@ -53,7 +51,7 @@ class ModelSelector(ModelDirectory):
                 return None
             raise
         # A peer's model may be the one that a user is sharing, which a change of turns never is.
-        decided = None if self._switcher is None else self._switcher.ledger.decided
+        decided = self._switcher.ledger.decided
         may_change = self.is_unsettled and not (decided is not None and decided.is_turn)
         return None if selection.entry is None and selection.peers and may_change else selection
 
@@ -66,7 +64,7 @@ class ModelSelector(ModelDirectory):
         """
         name = name or DEFAULT_NAME
         if is_default(name) or is_among(name, self.mesh.model_aliases):
-            if shared := self._shared_models():
+            if shared := self.mesh.models():
                 owner = self._index().names.owner(shared[0].name)
                 if owner is None or not owner.precedes_shared:
                     return self._with_preset(Selection(shared[0].name, shared=shared[0]))
@@ -74,7 +72,7 @@ class ModelSelector(ModelDirectory):
             elif self.shares_none:
                 return await self._select_last()
         if self._offers_bundled and is_among(name, [bundled_model_dir().name]):
-            self._listing.catalog.own = [*self._node.settings.local_models, bundled_model_dir()]
+            self._listing.catalog.own = [*self.host.settings.local_models, bundled_model_dir()]
         if is_default(name):
             self._require_known_mesh(name)
             return self._select_open()
@@ -152,21 +150,21 @@ class ModelSelector(ModelDirectory):
             digest = None
         if digest is None and entry.created is not None:
             digest = entry.created.shared_digest
-        shared = next((model for model in self._shared_models() if model.digest == digest), None)
+        shared = next((model for model in self.mesh.models() if model.digest == digest), None)
         return None if shared is None else Selection(shared.name, shared=shared, preset=entry)
 
     def _shares_local_load(self, entry: CatalogEntry, waiting: ModelRef) -> bool:
         """Return whether a name for the weights of a waiting model goes without a turn, as that model's own do."""
         names = self.mesh_names(waiting.digest)
         is_local_too = any(name in self._own() for name in names)
-        return entry.name in names or (is_local_too and self.memory is not None and _fits(waiting, self.memory.offer()))
+        return entry.name in names or (is_local_too and _fits(waiting, self.memory.offer()))
 
     def _select_open(self) -> Selection:
         """Select the shared model that this node has. Raises `NotReadyError` while the mesh is changing to another."""
-        source = self._node.model_source
-        if self._shared is None or source is None:
+        source = self.host.model_source
+        if source is None:
             return Selection(self.mesh.model_name)
-        if key_of(source) != self._shared.current():
+        if key_of(source) != self.mesh.current():
             raise switching_error()
         return self._with_preset(Selection(self.mesh.model_name, shared=key_of(source)))
 
@@ -186,13 +184,13 @@ class ModelSelector(ModelDirectory):
             raise switching_error()
         views = self._serving_peers()
         offers = [view.load.offer for node, _ in self._of_peers(name).get(name, ()) if (view := views[node]).load]
-        if name in self._own() and self.memory is not None:
+        if name in self._own():
             offers.append(self.memory.offer())
         return any(_fits(model, offer) for offer in offers)
 
     def select_shared(self, name: str) -> SharedModel:
         """Find a name among the shared models alone. Raises `RequestError`."""
-        shared = {model.digest: model for model in self._shared_models()}
+        shared = {model.digest: model for model in self.mesh.models()}
         if (found := resolve(name, self._index().shared)) is not None and found.digest in shared:
             return shared[found.digest]
         known = f"it shares {listed(model.name for model in shared.values())}" if shared else "it shares none"

@@ -81,10 +81,8 @@ class TableDriver:
         self._host: Callable[[Runner], None] | None = None
 
     @classmethod
-    def of(cls, settings: NodeSettings | None) -> TableDriver:
-        """Create a node's table of models, or one that stays empty for a program's own service."""
-        if settings is None:
-            return cls(ModelTable(0.0, 0))
+    def of(cls, settings: NodeSettings) -> TableDriver:
+        """Create a node's table of models."""
         limits = settings.keep_alive_s, settings.local_memory_bytes, settings.shared_keep_alive_s
         return cls(ModelTable(*limits, settings.node))
 

@@ -26,7 +26,6 @@ from meshmoe.api.openai.responses import responses
 from meshmoe.api.request_state import STATE_KEY, RequestState
 from meshmoe.chat.origin import originating
 from meshmoe.core.errors import NotReadyError, PeerError
-from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.transport.messages import ResponseOrigin
 from tests.api.chatting import CHATML, ChattingService, chat_tokenizer
 
@@ -75,7 +74,7 @@ class Node(ChattingService):
         async def identify():
             return "the same"
 
-        state = SimpleNamespace(service=self, models=ModelRegistry(self), stopping=trio.Event())
+        state = SimpleNamespace(service=self, models=self.models, stopping=trio.Event())
         state.tokenizers = WeakKeyDictionary()
         state.responses = ResponseStore()
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}

@@ -135,6 +135,7 @@ def check(case, base_url: str, timeout_s: float) -> None:
         case.body["stream"] = False  # a stream's answer is of another type, which the description leaves to docs/api.md
     if isinstance(case.body, dict):
         case.body["max_tokens"] = 2
+        case.body.pop("download", None)  # The node would look the name up on the hub.
     try:
         case.call_and_validate(base_url=base_url, checks=CHECKS, timeout=timeout_s)
     except httpx2.HTTPError:

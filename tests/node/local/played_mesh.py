@@ -21,15 +21,16 @@ from meshmoe.api.errors import JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.models import use_model
 from meshmoe.api.request_queue import RequestQueue
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.errors import context_exceeded
 from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, RequestError
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.node.local import registry, spreading
 from meshmoe.node.local.catalog import CatalogEntry, Weights
-from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.table import driver, runner
+from tests.api.stand_in import StandInRegistry
 
 PATH = "/v1/completions"
 MODEL_BYTES = 100
@@ -83,8 +84,8 @@ class PlayedNode:
         peers.serving = lambda: {node: view for node, view in mesh.views.items() if node != name}
         gossip = SimpleNamespace(view=SimpleNamespace(nodes=mesh.views), publish=self._publish)
         self.network = SimpleNamespace(peers=peers, gossip=gossip, roster=SimpleNamespace(observe=mesh.observe))
-        service = SimpleNamespace(model_name="shared", model_aliases=())
-        self.models = ModelRegistry(service, self)
+        service = SimpleNamespace(model_name="shared", model_aliases=(), defaults=RequestDefaults())
+        self.models = StandInRegistry(self, service)
         self.models.forwarding = self
         self.models.handler = lambda *request: serve_forwarded(self.app, *request)
         state = SimpleNamespace(models=self.models, service=service, stopping=trio.Event())
@@ -256,7 +257,7 @@ def _played_machines():
         patch.object(trio.to_thread, "run_sync", _without_thread),
         patch.object(registry.Catalog, "of_node", _catalog_of),
         patch.object(registry, "open_local_model", _open_model),
-        patch.object(ModelRegistry, "read_card", _no_card),
+        patch.object(registry.ModelRegistry, "read_card", _no_card),
         patch.object(spreading, "revision_of", _revision_of),
         patch.object(spreading, "identity_of", lambda _, s, is_native, revision: f"{revision} {s.machine.arithmetic}"),
         patch.object(runner, "free_memory", lambda _: None),
