@@ -125,8 +125,7 @@ async def load_selected(request: Request) -> None:
 async def unload_selected(request: Request) -> None:
     """Unload the model that a request names once it is idle, unless it is the shared one and must stay loaded."""
     if (lease := state_of(request).lease) is not None:
-        await lease.stack.aclose()  # This request holds the shared model itself.
-        await registry_of(request).unload(lease.selection)
+        await registry_of(request).unload(lease.selection, lease.stack.aclose)  # It holds the shared model itself.
 
 
 async def _use(request: Request, kind: ModelKind) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
@@ -183,11 +183,16 @@ class ModelRegistry(ModelSelector):
         key = self._key_of(Selection(""))
         return None if key is None else self.mesh.expires_s(key)
 
-    async def unload(self, selection: Selection) -> None:
-        """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""
+    async def unload(self, selection: Selection, release: Callable[[], Awaitable[None]]) -> None:
+        """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded.
+
+        ``release`` ends the caller's own use of it.
+        """
         if (key := self._key_of(selection)) is not None:
-            await self.mesh.unload(key)
-        elif selection.entry is not None:
+            await self.mesh.unload(key, release)
+            return
+        await release()
+        if selection.entry is not None:
             await self.table.unload(selection.entry.weights)
 
     async def card_of(self, selection: Selection) -> ModelCard:

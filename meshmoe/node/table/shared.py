@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -354,11 +354,17 @@ class SharedDriver:
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
-    async def unload(self, model: SharedModel) -> None:
-        """Let a model sleep now. Returns when it does, or after a moment if it is in use or may not sleep."""
+    async def unload(self, model: SharedModel, release: Callable[[], Awaitable[None]]) -> None:
+        """Let a model sleep now. Returns when it does, or after a moment if it is in use or may not sleep.
+
+        ``release`` ends the caller's own use. That comes after the stop, or the model would be unloaded as idle.
+        """
         self.update()
-        if model == self.current() and self.worker is not None and self.machine.shared.may_sleep:
+        may_stop = model == self.current() and self.worker is not None and self.machine.shared.may_sleep
+        if may_stop:
             self.table.feed(events.Stopped(model))
+        await release()
+        if may_stop:
             with trio.move_on_after(_STOP_S):
                 await self.until_closed()
 

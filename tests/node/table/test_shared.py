@@ -104,7 +104,7 @@ async def test_the_status_of_a_sleeping_mesh_says_what_a_request_would_get_and_w
         for node in (it.a, it.b):
             command = ["ps", "--socket", str(node.settings.socket_path)]
             shown = await trio.to_thread.run_sync(CliRunner().invoke, cli, command)
-            assert re.search("was unloaded, because it was (stopped on b|idle for)", shown.stderr), shown.output
+            assert "was unloaded, because it was stopped on b" in shown.stderr, shown.output
 
 
 @in_trio
@@ -372,3 +372,14 @@ async def test_a_node_that_leaves_a_sleeping_mesh_hands_its_experts_over(tiny, t
         await mesh.remove(a)
         await until(lambda: b.status().serving.ready)
         assert tokens_of(await complete(client, "default")) == expected
+
+
+@in_trio
+async def test_a_stop_is_the_reason_although_nothing_else_keeps_the_model_loaded(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, shared_keep_alive_s=3600.0)
+        await mesh.settle()
+        client = await client_of(node, mesh)
+        await until(lambda: not node.shared.machine.shared.mesh.is_settling)
+        await put_to_sleep(client, node)
+        assert str(node.shared.machine.shared.target.unloading) == "it was stopped on a"
