@@ -29,6 +29,7 @@ from meshmoe.api.prompt.request_body import (
     sampling_params,
     schema_of,
 )
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, ollama_durations, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
@@ -170,7 +171,8 @@ async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
         await load_selected(request)
         if selection.kind == "generate":  # its context depends on the memory that was free
             answer["context_length"] = model_of(request).context_tokens
-    return JsonResponse(answer)
+    meter = state_of(request).meter
+    return JsonResponse(answer | ollama_durations(total=meter.total_s, load=meter.load_s))
 
 
 def _loaded(model: str, body: OllamaBody) -> dict[str, Any]:

@@ -60,6 +60,8 @@ async def test_every_kind_of_model_counts_its_loading_and_its_tokens(tiny, tmp_p
             answer = (await client.post("/api/generate", json=body)).json()
             parts = sum(answer[f"{part}_duration"] for part in ("load", "prompt_eval", "eval"))
             assert answer["total_duration"] > parts > answer["load_duration"] > 1e9 * LOAD_S
+            loaded = (await client.post("/api/generate", json={"model": name})).json()
+            assert loaded["total_duration"] > loaded["load_duration"] > 1e9 * LOAD_S
             choices = (await complete(client, name, n=2)).json()
             assert choices["meshmoe"]["load_s"] > LOAD_S
             expected[label, "prompt"] = answer["prompt_eval_count"] + choices["usage"]["prompt_tokens"]
