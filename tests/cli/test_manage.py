@@ -3,6 +3,7 @@
 import hashlib
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from huggingface_hub import constants
@@ -114,6 +115,15 @@ def test_ollamas_exact_name_selects_its_model_beside_a_download_of_a_similar_nam
     assert MODEL_OR_NAME.convert("qwen3:4b", None, None) == ollamas
     assert MODEL_OR_NAME.convert("Qwen/Qwen3-4B", None, None) == own
     assert set(Catalog(home / "DATA/meshmoe/models", (), ollama_dirs()).scan()) == {"Qwen/Qwen3-4B", "qwen3:4b"}
+
+
+def test_ps_shows_no_more_than_the_keep_alive_time(served, invoke, monkeypatch):
+    stored = LocalModelStatus(name="Org/Small", node="b", kind="generate", size_bytes=9, modified_s=0, stamp="")
+    loaded = replace(stored, memory_bytes=2048, context_tokens=4096, expires_s=1305)
+    status = replace(served.service.status(), local_models=[loaded])
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    monkeypatch.setattr("meshmoe.cli.manage.models.time", SimpleNamespace(time=lambda: 1000.0))
+    assert "5 min from now" in invoke("ps").stdout
 
 
 def test_list_and_ps_include_the_models_of_other_nodes(served, invoke, monkeypatch):

@@ -45,6 +45,9 @@ _SOURCES = {
 
 _STATES = {"waiting": "waiting for its turn", "asleep": "asleep"}
 
+_EXPIRY_SLACK_S = 6
+"""Nodes round the end of a keep-alive time up by less than this, which must not turn five minutes into six."""
+
 
 @click.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with paths and exact sizes.")
@@ -135,7 +138,8 @@ def _shared_until(socket_path: Path, status: NodeStatus) -> str:
 def _until(expires_s: int | None) -> str:
     if expires_s is None:
         return "`meshmoe stop`"
-    return f"{max(1, math.ceil((expires_s - time.time()) / 60))} min from now"
+    left_s = expires_s - time.time() - _EXPIRY_SLACK_S
+    return f"{max(1, math.ceil(left_s / 60))} min from now"
 
 
 @click.command()
