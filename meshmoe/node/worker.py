@@ -61,7 +61,7 @@ from meshmoe.state.settings import NodeSettings
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""
 
-_SHARING_BYTES = 32 << 20
+_SHARING_BYTES = 56 << 20
 """What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
 
 
