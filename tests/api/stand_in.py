@@ -79,9 +79,7 @@ class StandInNode:
 
     network: Any = None
     model_source = None
-    worker = None
     deleted_chats = None
-    phase = "serving"
     stall = ""
     defaults = RequestDefaults()
     settings = SimpleNamespace(
@@ -99,7 +97,9 @@ class StandInNode:
 
     @cached_property
     def models(self) -> ModelRegistry:
-        return StandInRegistry(self, self)
+        # A test may play a part of `network` for one route, which the registry must not take for a mesh.
+        host = SimpleNamespace(settings=self.settings, network=None, model_source=None, worker=None, phase="serving")
+        return StandInRegistry(host, self)
 
     @cached_property
     def keys(self) -> KeyDirectory:

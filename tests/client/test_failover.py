@@ -178,6 +178,7 @@ def introduce(served, access):
     view = SimpleNamespace(info=SimpleNamespace(api=access, endpoints=SimpleNamespace(hosts=["127.0.0.1"])))
     transport = SimpleNamespace(address_of=lambda _: "127.0.0.1:7337", connected=lambda *_: True)
     served.service.network = SimpleNamespace(
+        gossip=SimpleNamespace(view=SimpleNamespace(nodes={"a": None})),
         peers=SimpleNamespace(serving=lambda: {"b": view}),
         messenger=SimpleNamespace(transport=transport),
     )

@@ -63,7 +63,8 @@ class Service(ScriptedService):
     def __init__(self) -> None:
         super().__init__()
         self._keeper = Keeper()
-        self.network = SimpleNamespace(roster=self._keeper)
+        gossip = SimpleNamespace(view=SimpleNamespace(nodes={"a": None}))
+        self.network = SimpleNamespace(roster=self._keeper, gossip=gossip)
 
 
 @pytest.fixture(scope="module")
