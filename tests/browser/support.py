@@ -12,7 +12,7 @@ from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect
 
-from meshmoe.node.serving.requests import HistorySample
+from meshmoe.node.serving.history import HistorySample
 from meshmoe.status.groups import GroupsStatus, GroupStatus
 from meshmoe.status.schema import (
     AgreementStatus,
