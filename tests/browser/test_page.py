@@ -35,7 +35,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#health")).to_have_text("The mesh is healthy: 3 of 3 nodes up, the whole model is loaded.")
     expect(page.locator("#machines li")).to_contain_text(["b (40%) compute layers 0-1 in parallel, 1.50x", "2.5 s"])
     expect(page.locator("#problems .word-warn")).to_have_text("no tensor parallelism with c: open TCP port 7")
-    expect(page.locator("#legend")).to_contain_text("1 missing")
+    expect(page.locator("#legend")).to_contain_text("1.00 copies on average")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")
     expect(page.locator("#figure-drafts")).to_have_text("40 % of drafts accepted")
@@ -453,6 +453,8 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     expect(page.locator("#figure-speed")).to_have_text("34.2")
     expect(page.locator("#state")).to_have_text("degraded but serving: 3 of 3 nodes up")
     expect(page.locator("#health")).to_contain_text("61.0 MiB of memory is missing")
+    status.coverage.covered -= 1
+    expect(page.locator("#legend")).to_contain_text("1 missing")
     assert page.locator("#heat").evaluate("map => map.clientHeight") == 320
     for width in (1440, 1200, 1000, 700):
         page.set_viewport_size({"width": width, "height": 900})

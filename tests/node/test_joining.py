@@ -82,10 +82,10 @@ def test_a_joining_node_outlasts_an_outage_of_its_only_peer(tmp_path, model, mon
     request = UnitClient._request
     failures = [PeerGoneError("first died"), *[UnreachableError("first is not connected")] * 20]
 
-    async def interrupted(client, peer, wanted):
+    async def interrupted(client, peer, wanted, **how):
         if wanted.unit.kind == kind and failures:
             raise failures.pop(0)
-        return await request(client, peer, wanted)
+        return await request(client, peer, wanted, **how)
 
     monkeypatch.setattr(UnitClient, "_request", interrupted)
     monkeypatch.setattr("meshmoe.network.transfers.transfer._ROUND_PAUSE_S", 0.001)

@@ -42,7 +42,7 @@ async def mesh_texts(tmp_path, directory, count, seed):
                 requests = [(prompt, sampling) for prompt in PROMPTS for sampling in (GREEDY, SEEDED)]
                 for i, (prompt, sampling) in enumerate(requests):
                     nursery.start_soon(ask, node, i, prompt, sampling)
-        rounds = sum(node.worker.serving._recent[-1].decode_rounds for node in mesh.nodes)
+        rounds = sum(node.worker.serving.recent[-1].decode_rounds for node in mesh.nodes)
         return texts, rounds
 
 

@@ -46,7 +46,7 @@ class ThreadJob(NoJob):
         self._flag = StopFlag()
         self.stop = self._flag.address
 
-    def turn(self, _priority):
+    def requeue(self, _priority):
         pass
 
     def ask(self, _wait_readable, connection):
