@@ -82,6 +82,7 @@ async def mesh_fallbacks(request: Request) -> JsonResponse:
             found.append(Fallback(name, reason="is not connected"))
             continue
         host = address.rpartition(":")[0].strip("[]")
+        assert view.info is not None  # Only peers that have introduced themselves are serving.
         try:
             found.append(fallback_to(name, view.info.api, host, view.info.endpoints.hosts, own_hosts, own_key))
         except ValueError:

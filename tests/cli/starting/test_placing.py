@@ -89,7 +89,7 @@ async def test_a_node_that_waits_for_its_mesh_offers_downloads_but_no_switch(tmp
             await mesh.remove(node)
         shutil.rmtree(tmp_path / "laptop" / "models")
         laptop = mesh.start("laptop", None, 0.4, no_model=True)
-        await until(lambda: laptop.waits_for_mesh)
+        await until(lambda: laptop.shared.waits_for_mesh)
         await client_of(laptop, mesh)
         offered = []
         monkeypatch.setattr(models, "can_ask", lambda: True)

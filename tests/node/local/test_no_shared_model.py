@@ -162,7 +162,7 @@ async def test_a_member_runs_its_own_models_while_it_waits_for_its_mesh(tiny, tm
         client = await client_of(laptop, mesh)
         assert tokens_of(await complete(client, "small"))
         assert [model["name"] for model in (await client.get("/api/ps")).json()["models"]] == ["Org/Small"]
-        await until(lambda: laptop.waits_for_mesh)
+        await until(lambda: laptop.shared.waits_for_mesh)
         for name in ("default", tiny().name):
             assert "waits for its mesh" in (await complete(client, name)).text
         assert await listed(client) == ["Org/Small"]
