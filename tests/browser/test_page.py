@@ -454,6 +454,7 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     expect(page.locator("#state")).to_have_text("degraded but serving: 3 of 3 nodes up")
     expect(page.locator("#health")).to_contain_text("61.0 MiB of memory is missing")
     status.coverage.covered -= 1
+    status.coverage.holders_by_layer = [[[0], [0, 1], []], *status.coverage.holders_by_layer[1:]]
     expect(page.locator("#legend")).to_contain_text("1 missing")
     assert page.locator("#heat").evaluate("map => map.clientHeight") == 320
     for width in (1440, 1200, 1000, 700):

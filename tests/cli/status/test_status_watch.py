@@ -69,7 +69,7 @@ def test_on_a_terminal_in_place(served: Served) -> None:
         [sys.executable, "-m", "meshmoe.cli.main", "status", "--watch"], stdout=slave, stderr=slave, env=environment
     )
     os.close(slave)
-    seen = _read_until(master, b"shows the details")
+    seen = _read_until(master, b"-v shows more")
     process.send_signal(signal.SIGINT)
     seen += _read_until(master, b"\x1b[?1049l")
     assert process.wait(60) == 130

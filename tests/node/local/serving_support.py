@@ -16,7 +16,7 @@ def loaded(node):
     return [entry.key.name for entry in node.models.table.local_entries]
 
 
-async def expected_tokens(path, node):
+async def expected_tokens(path, model):
     greedy = SamplingParams(max_tokens=8, ignore_eos=True, logprobs=0)
-    (tokens,) = await written_alone(path, [tuple(node.shared.loaded().tokenizer.encode("Hello"))], [greedy])
+    (tokens,) = await written_alone(path, [tuple(model.tokenizer.encode("Hello"))], [greedy])
     return [token for token, _ in tokens]

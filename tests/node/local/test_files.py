@@ -58,7 +58,7 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
             node = await mesh.add("a", tiny(), 1.0, **options)
             client = await client_of(node, mesh)
             for name, path in paths.items():
-                assert tokens_of(await complete(client, name)) == await expected_tokens(path, node)
+                assert tokens_of(await complete(client, name)) == await expected_tokens(path, node.shared.loaded())
             loaded = node.models.table.loaded.items()
             return {entry.name for entry, model in loaded if model.engine.model.files.expert_files()}
 

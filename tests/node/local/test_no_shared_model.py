@@ -172,7 +172,7 @@ async def test_a_member_runs_its_own_models_while_it_waits_for_its_mesh(tiny, tm
 
 @in_trio
 async def test_the_history_counts_the_requests_for_a_model_that_is_not_shared(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.serving.requests._SAMPLE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("meshmoe.node.serving.history._SAMPLE_INTERVAL_S", 0.1)
     install(tiny(seed=1), tmp_path / "models", "Org/Small")
     async with open_test_mesh(tmp_path) as mesh:
         node = await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models")

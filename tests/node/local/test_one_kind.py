@@ -72,7 +72,7 @@ async def compare_placements(directory, modelfile, options):
         expected = [await chat(client, name) for name in ("tutor", "base")]
         assert expected[0] != expected[1]
         if "device" in options:
-            assert all(model.vram_bytes for model in alone.models.table.loaded.values())
+            assert alone.models.table.local_usage.vram_bytes
         await mesh.remove(alone)
 
         first = await mesh.add("first", blob, 1.0, model_asked="tutor", ollama_dirs=(store,), **options)
@@ -114,7 +114,7 @@ async def test_an_idle_model_gives_its_gpu_to_the_next_and_the_last_frees_it(tin
         for name, path in paths.items():
             tokens = tokens_of(await complete(client, name))
             ((entry, model),) = node.models.table.loaded.items()
-            assert (entry.name, model.vram_bytes > 0) == (name, True)
+            assert (entry.name, node.models.table.local_usage.vram_bytes > 0) == (name, True)
             assert tokens == await expected_tokens(path, model)
             if name == "O/A":
                 gpu.take(gpu.free_bytes() - RESERVE_BYTES_MIN)

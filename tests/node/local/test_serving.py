@@ -35,7 +35,8 @@ async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(t
         await mesh.settle()
         await until(lambda: b.models.status())
         here, there = await client_of(a, mesh), await client_of(b, mesh)
-        of_shared, of_small = await expected_tokens(shared, a), await expected_tokens(small, a)
+        of_shared = await expected_tokens(shared, a.shared.loaded())
+        of_small = await expected_tokens(small, a.shared.loaded())
         assert of_shared != of_small
 
         shown = await there.post("/api/show", json={"model": "", "name": "small"})
@@ -106,7 +107,10 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
         await client_of(c, mesh)
         await until(lambda: len(a.models.status()) == 3)
         answer = await complete(client, "small")
-        assert (answer.headers["x-meshmoe-node"], tokens_of(answer)) == ("c", await expected_tokens(small, a))
+        assert (answer.headers["x-meshmoe-node"], tokens_of(answer)) == (
+            "c",
+            await expected_tokens(small, a.shared.loaded()),
+        )
 
         (entry,) = c.models.table.local_entries
         endless = {"model": "small", "prompt": "Hi", "n": 128, "max_tokens": 500, "ignore_eos": True, "stream": True}

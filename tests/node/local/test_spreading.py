@@ -89,7 +89,7 @@ async def test_a_burst_uses_the_equal_copies_and_survives_their_failure(tiny, tm
 
         await generate(0)
         (model,) = a.models.table.loaded.values()
-        model.context_tokens = 48  # as if this node had little memory
+        model._tokens_max = 48  # as if this node had little memory
         alone = []
         for n in range(8):
             await until(

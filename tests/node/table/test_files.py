@@ -171,6 +171,7 @@ async def test_a_shared_model_holds_no_weights_while_it_sleeps_and_nothing_after
         await mesh.settle()
         client = await client_of(b, mesh)
         tokens_of(await complete(client, "day"))
+        await until(b.worker.pool.experts)
         store = b.model_source.source.directory
         assert held(tmp_path / "cache") and held(store / "experts")
         assert held(day)
