@@ -9,6 +9,17 @@ and so forms a group if that is faster. The other has ``--groups off``, and so f
 The nodes on one core share their packed weights, because only one of them computes at a time.
 
 ``--trace FILE`` writes the nodes' timelines (`tests.benchmarks.meshes.timeline`), and prints where their time went.
+Perfetto opens that file. With the model of docs/benchmarks.md, it shows what keeps the nodes from their limit:
+
+- A pipeline fills and drains once per prompt, with 60 ms per chunk and 2.7 ms per row on each node.
+- The output head reads as many bytes as seven layers, and the peer can take only one more than half of them. With that
+  cut, the peer waits for at least 30% of a burst, and the best run reached 85%.
+- The cut follows the cores' latest speeds, which keep changing on a shared host. Prompts then run on an uneven cut.
+- A group waits whenever either member lacks its core, which the leader did for 9% to 27% of the time.
+
+Six layers of Gemma 4 (``python -m tests.replicas.models gemma-4 DIR 6``, without its other two files) have only one run
+per row, on the same EPYC. In the order of `ROWS`, the pipeline reached 76%, 46%, 93%, 92% and 79% of the limit, and the
+group 60%, 70%, 129%, 128% and 88%. A second prefill of 2,048 reached 83% and 70%.
 """
 
 import argparse
