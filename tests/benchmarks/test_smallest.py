@@ -203,11 +203,11 @@ def use_thin_models(patch):
     )
     write = random_gguf.make_random_gguf
 
-    def write_thin(path, shape, weights, layers=0, **options):
+    def write_thin(path, shape, weights, layers=0, seed=0, **options):
         if shape.hidden < 1024:
-            return write(path, shape, weights, layers, **options)
+            return write(path, shape, weights, layers, seed, **options)
         small = replace(thin, vocabulary=30_000) if options.get("embedding_scale", 1) != 1 else thin  # for its prompts
-        return write(path, small, "Q4_0" if weights == "MXFP4" else weights, layers, **options)
+        return write(path, small, "Q4_0" if weights == "MXFP4" else weights, layers, seed, **options)
 
     for name, module in list(sys.modules.items()):
         if name.startswith(("meshmoe.lab.", "tests.benchmarks.")) and vars(module).get("make_random_gguf") is write:
