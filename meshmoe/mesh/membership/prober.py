@@ -6,8 +6,9 @@ One probe of a member, SWIM section 4.1 with Lifeguard's nacks::
     |- Probe --|- Probe --|- Probe, ProbeRequest to 3 --- ... -| silent: accuse
                              helper: Probe ... 80 % of the rest: ProbeNack
 
-Any ack ends it, the target's own or a helper's. While the target's connection stands, it is busy rather than silent,
-and the probe stays open. There is at most one probe of a member at a time. `Prober` reads in this order: a probe from
+Any ack ends it, the target's own or a helper's. While the target's connection stands, it is busy rather than silent.
+The probe then stays open, and is repeated only once per window, because a connection loses nothing and every message
+makes the target busier. There is at most one probe of a member at a time. `Prober` reads in this order: a probe from
 its beginning to its end, what its target does, what a helper does.
 """
 
@@ -121,8 +122,11 @@ class Prober:
             self._local.timers.set(Timer(TimerKind.RETRY, probe_id), again_s)
 
     def retry(self, probe_id: int, now: float) -> None:
-        """Send an unanswered probe again, and ask for help once its timeout is over."""
+        """Send an unanswered probe again, and ask for help once its timeout is over, unless its target is busy."""
         probe = self._probes[probe_id]
+        if not probe.is_final and self._local.is_connected(probe.target):
+            self._local.timers.set(Timer(TimerKind.RETRY, probe_id), now + self._local.config.probe_timeout_s)
+            return
         if not probe.helpers and now - probe.started_s >= self._local.config.probe_timeout_s:
             self._ask_helpers(probe_id, probe, now)
         self._send_attempt(probe_id, probe, now)
@@ -178,7 +182,10 @@ class Prober:
         if self._is_busy(probe, now):
             probe.is_final = False
             self._local.timers.set(Timer(TimerKind.END, probe_id), now + self._local.config.probe_timeout_s)
-            self._send_attempt(probe_id, probe, now)
+            if now >= probe.ends_s:
+                probe.ends_s = now + self.window_s(now)
+                self._ask_helpers(probe_id, probe, now)  # The connection for the target's answers may be broken.
+                self._send_attempt(probe_id, probe, now)
             return
         self._drop(probe_id)
         self._remember(probe_id, probe.target)
@@ -257,7 +264,7 @@ class Prober:
         indirect = self._indirect[probe_id]
         self._send_probe(probe_id, indirect.target, indirect.generation, indirect.attempts)
         indirect.attempts += 1
-        if indirect.attempts < _ATTEMPTS_MAX:
+        if indirect.attempts < _ATTEMPTS_MAX and not self._local.is_connected(indirect.target):
             self._local.timers.set(Timer(TimerKind.INDIRECT_RETRY, probe_id), now + self._local.config.probe_retry_s)
 
     def nack(self, probe_id: int) -> None:

@@ -2,7 +2,7 @@
 
 from meshmoe.mesh.membership.config import LAN
 from meshmoe.mesh.membership.events import MemberDead, MemberSuspect, Refused
-from meshmoe.mesh.membership.messages import ProbeAck, ProbeRequest
+from meshmoe.mesh.membership.messages import Probe, ProbeAck, ProbeRequest
 from tests.mesh.membership.support import ALIVE, DEAD, SUSPECT, A, B, C, DrivenMachine, acks_of, kinds, sent, update_of
 
 
@@ -69,3 +69,23 @@ def test_a_closed_port_says_nothing_about_a_later_run():
     bench.do(Refused(A, 1))
     bench.run(LAN.probe_timeout_s, answer=acks_of(B))
     assert bench.state(A) is ALIVE
+
+
+def test_a_busy_member_gets_one_probe_per_window():
+    bench = connected(A, B, C)
+    windows = 10
+    effects = bench.run(windows * LAN.probe_window_s, answer=acks_of(B, C))
+    assert windows / 2 <= len(sent(effects, Probe, A)) <= windows
+
+
+def test_a_helper_probes_a_busy_member_only_once():
+    bench = connected(A, B)
+    effects = bench.hear(B, ProbeRequest(1, A, 1, round(1000 * LAN.probe_window_s)))
+    (probe,) = sent(effects, Probe, A)
+    later = sent(bench.run(LAN.probe_window_s, answer=acks_of(B)), Probe, A)
+    assert probe.id not in [one.id for one in later]
+
+
+def test_helpers_are_asked_about_a_member_whose_answers_cannot_reach_this_node():
+    bench = connected(A, B)
+    assert sent(bench.run(3 * LAN.probe_window_s, answer=acks_of(B)), ProbeRequest, B)
