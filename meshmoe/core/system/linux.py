@@ -17,10 +17,12 @@ import shutil
 import signal
 import socket
 import struct
+import sys
 import termios
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 from meshmoe.core.system.base import Memory
@@ -138,12 +140,12 @@ class Linux(Posix):
 
     def memory(self) -> Memory:
         total, available = super().memory()
+        machine_bytes = total
         available = max(0, available - _size_bytes(_PROC.parent / "meminfo", "Mapped"))
         for version, group in _groups("memory"):
-            limit, used = _memory_of_group(version, group)
-            if limit is not None:
+            if (limit := _memory_limit(version, group)) < machine_bytes:
                 total = min(total, limit)
-                available = min(available, max(0, limit - used))
+                available = min(available, max(0, limit - _memory_used(version, group)))
         return Memory(total, available)
 
     def mapped_bytes(self) -> int:
@@ -272,21 +274,24 @@ def _size_bytes(path: Path, name: str) -> int:
     return next((int(line.split()[1]) << 10 for line in _text(path).splitlines() if line.startswith(f"{name}:")), 0)
 
 
-def _memory_of_group(version: int, group: Path) -> tuple[int | None, int]:
-    """Return a cgroup's limit (None if it has none), and its usage without reclaimable caches."""
+def _memory_limit(version: int, group: Path) -> int:
+    """Return a cgroup's limit in bytes, or a huge number if it has none."""
+    names = ("memory.max", "memory.high") if version == 2 else ("memory.limit_in_bytes",)
+    return min((int(text) for name in names if (text := _text(group / name)).isdigit()), default=sys.maxsize)
+
+
+def _memory_used(version: int, group: Path) -> int:
+    """Return a cgroup's usage in bytes, without reclaimable caches."""
     counts = dict(line.split(" ", 1) for line in _text(group / "memory.stat").splitlines() if " " in line)
     if version == 2:
-        limits = [_text(group / name) for name in ("memory.max", "memory.high")]
         used = _text(group / "memory.current")
         cached = ["active_file", "inactive_file", "slab_reclaimable"]
         mapped = "file_mapped"
     else:
-        limits = [_text(group / "memory.limit_in_bytes")]
         used = _text(group / "memory.usage_in_bytes")
         cached = ["total_active_file", "total_inactive_file"]
         mapped = "total_mapped_file"
-    limit = min((int(text) for text in limits if text.isdigit()), default=None)
-    return limit, int(used or 0) + int(counts.get(mapped, 0)) - sum(int(counts.get(name, 0)) for name in cached)
+    return int(used or 0) + int(counts.get(mapped, 0)) - sum(int(counts.get(name, 0)) for name in cached)
 
 
 def _groups(controller: str) -> Iterator[tuple[int, Path]]:
@@ -295,7 +300,7 @@ def _groups(controller: str) -> Iterator[tuple[int, Path]]:
         _, controllers, own = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        for root, mounted in _mounts(controller if controllers else None):
+        for root, mounted in _mounts(_PROC, controller if controllers else None):
             # A container may have only its own cgroup mounted, while the path is relative to the host's root.
             below = own.removeprefix(root.rstrip("/")).strip("/") if own.startswith(root) else ""
             group = mounted / below
@@ -306,14 +311,17 @@ def _groups(controller: str) -> Iterator[tuple[int, Path]]:
                 group = group.parent
 
 
-def _mounts(controller: str | None) -> Iterator[tuple[str, Path]]:
-    """Yield the root and mount point of each cgroup mount with this controller, or of version 2 for None."""
-    for line in _text(_PROC / "mountinfo").splitlines():
+@cache
+def _mounts(process: Path, controller: str | None) -> list[tuple[str, Path]]:
+    """Return the root and mount point of each cgroup mount with this controller, or of version 2 for None."""
+    mounts = []
+    for line in _text(process / "mountinfo").splitlines():
         before, _, after = line.partition(" - ")
         kind, _, options = after.split(" ", 2)
         if (kind == "cgroup2" and controller is None) or (kind == "cgroup" and controller in options.split(",")):
             root, mounted = before.split(" ")[3:5]
-            yield root, Path(mounted)
+            mounts.append((root, Path(mounted)))
+    return mounts
 
 
 def _text(path: Path) -> str:
