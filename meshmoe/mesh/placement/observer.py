@@ -195,6 +195,11 @@ class MeshObserver:
         inputs = self.holders_version(), is_complete, self._routed_links, self.groups(), published
         return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S if computes else math.inf)
 
+    def postpones_group(self, *, computes: bool, is_resting: bool) -> bool:
+        """Return whether a decision on this node's group must wait. The arguments are as for `take_route_news`."""
+        # Each node would decide after every other's news: test_an_idle_node_decides_on_its_group_only_after_a_move.
+        return not computes and (is_resting or self.is_moving)
+
     def take_group_news(self, own_part: object, *, decodes: bool) -> bool:
         """Return whether this node's group is due. ``own_part`` changes with the node's part in groups."""
         seen = [(view.group, view.info) for view in self._view.nodes.values()]

@@ -57,6 +57,17 @@ def test_routes_follow_moving_weights_only_for_requests():
     assert sum(routed[True]) > 3
 
 
+def test_an_idle_node_decides_on_its_group_only_after_a_move():
+    node = Node()
+    node.passes()
+    node.receive(1)
+    assert node.observer.postpones_group(computes=False, is_resting=False)
+    assert not node.observer.postpones_group(computes=True, is_resting=False)
+    node.now_s += 60.0
+    assert not node.observer.postpones_group(computes=False, is_resting=False)
+    assert node.observer.postpones_group(computes=False, is_resting=True)
+
+
 def test_routes_leave_a_suspected_peer_while_weights_move():
     node = Node()
     node.passes()

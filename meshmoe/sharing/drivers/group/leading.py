@@ -139,6 +139,8 @@ class Leading:
         """Publish this node's links and group, and `decide` if there is news. Returns False as `decide` does."""
         observer = self._placement.observer
         publish(self._grouping())
+        if observer.postpones_group(computes=self._placement.computes, is_resting=self.budget.is_resting):
+            return False
         refreshes = self._engine.is_decoding() and self.budget.allows_routine()
         if not observer.take_group_news(self._following.exchange, decodes=refreshes):
             return True
