@@ -107,6 +107,11 @@ class _Promise:
     move: PlanMove | None
 
 
+def _patience(proposal: PlanProposal) -> float:
+    """Return the factor on a proposal's time limits. With more nodes, each takes longer to judge it."""
+    return max(1.0, len(proposal.rows) / 4)
+
+
 class Planner:
     """One node's side of the agreement on a plan. It consumes events and returns effects."""
 
@@ -135,6 +140,8 @@ class Planner:
         self._model = model
         self._rng = rng
         self._began_s = now
+        self._arrived_s = now
+        """When a node last began to serve. Further ones that are starting may then be about to do the same."""
         self._view: PlannerView | None = None
         self._mesh: MeshCosts | None = None
         """The costs of that view, once they have been needed."""
@@ -232,6 +239,8 @@ class Planner:
 
     def _see(self, view: PlannerView, now: float) -> None:
         gone = set() if self._view is None else set(self._view.graph) - set(view.graph)
+        if self._view is not None and set(view.graph) - set(self._view.graph):
+            self._arrived_s = min(now, self._began_s + SETTINGS.starting_s_max)
         has_lost_plans = not gone.isdisjoint(self._rows.keys() - view.plans.keys())
         self.searches.forget(gone)
         self._view = view
@@ -372,11 +381,11 @@ class Planner:
         # A group needs other experts than a pipeline:
         # test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever.
         if view.timing:
-            until_s = self._began_s + SETTINGS.first_plan_s_max
+            until_s = self._arrived_s + SETTINGS.first_plan_s_max
         # A node that stores the model loses little by a later change, and others may be waiting for it:
         # test_a_new_node_waits_for_those_that_start_with_it_unless_it_stores_the_model.
         if view.starting and not view.graph.nodes[self._node][MACHINE_KEY].stores_model:
-            until_s = self._began_s + SETTINGS.first_plan_s_max
+            until_s = self._arrived_s + SETTINGS.first_plan_s_max
         # Nodes that chose at the same time would each search: test_nodes_that_start_together_get_one_first_plan.
         return max(until_s - now, self.searches.wait_s(now)) + SETTINGS.turn_s * self._newcomers(view).index(self._node)
 
@@ -512,7 +521,7 @@ class Planner:
         out += [Send(peer, proposal.message) for peer in sorted(proposal.unasked)]
         proposal.unasked.clear()
         proposal.ask_s = np.inf
-        proposal.until_s = min(proposal.until_s, now + SETTINGS.answer_s)
+        proposal.until_s = min(proposal.until_s, now + SETTINGS.answer_s * _patience(proposal.message))
 
     def _is_current(self, view: PlannerView, proposal: PlanProposal) -> bool:
         """Return whether a proposal is based on the nodes and plans that this node sees."""
@@ -632,7 +641,8 @@ class Planner:
         if self.version and not sees_gain(mesh, current, proposed, me):
             return "loss"
         move = move_of(mesh, current, proposed) if self.version else None
-        self._promise = _Promise(proposal.id, peer, proposed[me].copy(), now + SETTINGS.promise_s, move)
+        until_s = now + SETTINGS.promise_s * _patience(proposal)
+        self._promise = _Promise(proposal.id, peer, proposed[me].copy(), until_s, move)
         return "yes"
 
     # -- weights ------------------------------------------------------------

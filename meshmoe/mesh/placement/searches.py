@@ -1,8 +1,9 @@
 """Lets one node's search for a better plan count for its whole neighborhood. It does no I/O.
 
-A node tells its neighbors when it begins to search, and they wait. If it finds no better plan, it sends them a digest
-of the nodes and plans that it has searched for. A neighbor that sees the same ones then keeps its plan without a
-search. No node leads: if these messages are lost, or the searching node fails, the next one searches in its turn.
+A node tells its neighbors when it begins to search, and repeats that for as long as it takes. They wait. If it finds no
+better plan, it sends them a digest of the nodes and plans that it has searched for. A neighbor that sees the same ones
+then keeps its plan without a search. No node leads: if these messages are lost, or the searching node fails, the next
+one searches in its turn.
 """
 
 from __future__ import annotations
@@ -38,7 +39,11 @@ class Searches:
         """Begin this node's search, and return the messages that make its neighbors wait."""
         self.count += 1
         self._waiting = set(neighbors)
-        return [Send(peer, SearchBegan()) for peer in sorted(self._waiting)]
+        return self.reminders()
+
+    def reminders(self) -> list[Send]:
+        """Return the messages that keep the neighbors waiting for a while; none without a search."""
+        return [Send(peer, SearchBegan()) for peer in sorted(self._waiting or ())]
 
     def end(self, kept: bytes | None, dissenter: NodeId | None = None) -> list[Send]:
         """End it; see `SearchEnded`. The result does not count for a ``dissenter``, which has refused its proposal."""

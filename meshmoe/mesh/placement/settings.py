@@ -38,12 +38,12 @@ class _PlacementConfig:
         return_s: The same after a node has gone, or this node has restarted. A lower value moves weights for a reboot.
         starting_s_max: How long a restarted node keeps its plan while others are still starting.
         turn_s: The further delay per node, so that nodes plan in turn. It must exceed the delay of gossip.
-        search_s_max: The longest that a node waits for a neighbor's search. A lower value repeats a slow node's.
+        search_s_max: How long a node waits for a neighbor's search after the last message that it is running.
         hearing_s_max: The longest that a new node waits to learn of all others before its first plan.
-        first_plan_s_max: The longest that it waits for others that are starting, and for its links to be timed. Both
-            decide what it fetches, so a lower value makes it fetch experts only to exchange them.
+        first_plan_s_max: The longest that it waits for the next of the others that are starting, and for its links to
+            be timed. Both decide what it fetches, so a lower value makes it fetch experts only to exchange them.
         review_s: The interval at which a busy node plans although nothing has changed. Each pass takes CPU time.
-        answer_s: How long a proposer waits for replies.
+        answer_s: How long a proposer waits for the replies of a few nodes.
         promise_s: How long a node that has accepted waits for the decision. It must exceed ``answer_s``.
         neighbors: The least number of nodes in a neighborhood. More take longer to plan for, and find better plans.
         group_failed_s: The first pause before a member that has failed is invited again.

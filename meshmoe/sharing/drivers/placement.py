@@ -29,6 +29,7 @@ from meshmoe.mesh.placement.events import (
     Follow,
     MessageReceived,
     PeerRestarting,
+    PlannerEffect,
     PlannerEvent,
     PublishPlan,
     Wake,
@@ -38,6 +39,7 @@ from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.planner import Planner
 from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView, relative_use
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
@@ -244,7 +246,7 @@ class PlacementDriver:
                 events.append(Wake())
             for event in events:
                 started_s = time.monotonic()
-                effects = await self._budget.run(planner.handle, event, started_s)
+                effects = await self._handle(event, started_s)
                 self.longest_pass_s = max(self.longest_pass_s, time.monotonic() - started_s)
                 for effect in effects:
                     match effect:
@@ -268,6 +270,22 @@ class PlacementDriver:
                 with trio.move_on_after(max(0.0, planner.next_deadline() - time.monotonic())):
                     await self._woken.wait()
                 self._woken = trio.Event()
+
+    async def _handle(self, event: PlannerEvent, now_s: float) -> list[PlannerEffect]:
+        """Have the planner handle an event. If that is a search, keep the neighbors from starting their own."""
+        reminders = self.planner.searches.reminders()
+
+        async def remind() -> None:
+            while reminders:
+                await trio.sleep(SETTINGS.search_s_max / 4)
+                for reminder in reminders:
+                    self._messenger.try_post(reminder.peer, Lane.CONTROL, reminder.message)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remind)
+            effects = await self._budget.run(self.planner.handle, event, now_s)
+            nursery.cancel_scope.cancel()
+        return effects
 
     async def _observe(self) -> None:
         """Collect demand from the engine and publish it to the mesh."""

@@ -108,6 +108,12 @@ def test_a_node_waits_for_a_neighbors_search_but_not_for_ever(pair):
     assert pair.searches_until(SETTINGS.search_s_max + SETTINGS.turn_s) == 1
 
 
+def test_a_node_waits_for_a_slow_search_while_it_is_reminded(pair):
+    for later_s in np.arange(5) * SETTINGS.search_s_max / 2:
+        handled(pair.second, MessageReceived("n00", SearchBegan()), SETTINGS.return_s + later_s)
+        assert pair.searches_until(later_s + SETTINGS.search_s_max / 2) == 0
+
+
 @pytest.mark.parametrize("kept", [None, b"other plans"])
 def test_a_result_for_other_plans_does_not_count(pair, kept):
     pair.tell(pair.began, SearchEnded(kept))
@@ -134,9 +140,19 @@ def test_a_new_node_waits_for_those_that_start_with_it_unless_it_stores_the_mode
     assert planner.version == 1
 
 
-def proposing():
+def test_a_new_node_goes_on_waiting_while_further_ones_arrive():
     planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0)
-    effects = handled(planner, PlannerView(minis(2, 0.55), {}, {}, OwnUse(), whole=True), 0.0)
+    for count in range(1, 5):
+        now = (count - 1) * 0.9 * SETTINGS.first_plan_s_max
+        handled(planner, Wake(), now)
+        handled(planner, PlannerView(minis(count, 0.3), {}, {}, OwnUse(), whole=True, starting=True), now)
+    assert (planner.version, planner.searches.count) == (0, 0)
+    assert has_proposal(handled(planner, Wake(), now + SETTINGS.first_plan_s_max))
+
+
+def proposing(count=2):
+    planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0)
+    effects = handled(planner, PlannerView(minis(count, 1.1 / count), {}, {}, OwnUse(), whole=True), 0.0)
     assert has_proposal(effects)
     return planner, effects[-1].message
 
@@ -146,6 +162,14 @@ def test_a_new_node_does_not_wait_for_a_silent_one():
     handled(planner, Wake(), SETTINGS.answer_s)
     handled(planner, Wake(), SETTINGS.answer_s + SETTINGS.urgent_s)
     assert planner.held.any()
+
+
+def test_many_nodes_get_longer_to_answer():
+    planner, proposal = proposing(6)
+    handled(planner, Wake(), SETTINGS.answer_s)
+    for name in proposal.rows.keys() - {"n00"}:
+        handled(planner, MessageReceived(name, PlanAnswer(proposal.id, "yes")), SETTINGS.answer_s + 1)
+    assert pack_held(planner.held) == proposal.rows["n00"].held
 
 
 def test_a_proposal_is_repeated_to_a_node_whose_gossip_was_behind():

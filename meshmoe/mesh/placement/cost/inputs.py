@@ -68,8 +68,8 @@ type Link = tuple[float, float]
 UNKNOWN: Link = 0.05, 12.5e6
 """The link that is assumed before anything is measured. It resembles a slow WAN."""
 
-LARGE = 16
-"""Above this many nodes the search is coarser, so that a planning pass takes about a second at most."""
+LARGE = 12
+"""Above this many nodes the search is coarser, so that a planning pass takes a few seconds at most."""
 
 
 @dataclass(frozen=True)

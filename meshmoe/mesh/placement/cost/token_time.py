@@ -30,6 +30,9 @@ from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares, trunk_m
 LACK_S = 1.0
 """The penalty for a called expert that no node holds, because it must be loaded first."""
 
+_CALLS_OF_HOMES = 16 * CALLS
+"""If the home nodes' workloads differ, so many simulated tokens are divided by the number of nodes."""
+
 
 @dataclass(frozen=True, eq=False)
 class TokenTimes:
@@ -144,7 +147,7 @@ def _simulated(mesh: MeshCosts) -> slice:
     nodes = len(mesh.nodes)
     tokens = CALLS if nodes <= LARGE else CALLS // 4
     if mesh.callers is not None and nodes <= LARGE:
-        tokens = CALLS * LARGE // nodes if (mesh.callers != mesh.callers[0]).any() else CALLS
+        tokens = _CALLS_OF_HOMES // nodes if (mesh.callers != mesh.callers[0]).any() else CALLS
     return slice(None, None, -(-len(mesh.calls) // tokens))
 
 

@@ -44,7 +44,6 @@ from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.membership.events import Received, Send
 from meshmoe.mesh.placement.events import Follow
-from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.forms import Conditions
 from meshmoe.network.network import Network
@@ -62,9 +61,6 @@ logger = logging.getLogger(__name__)
 
 _INBOX_MAX = 4096
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
-
-_PLAN_S_MAX = SETTINGS.first_plan_s_max + SETTINGS.search_s_max
-"""The longest that a starting node waits for its first plan."""
 
 
 def now_s() -> float:
@@ -122,7 +118,7 @@ class CustodyDriver(CustodyInputs):
         self._outbox: list[CustodyEffect] = []
         """The effects that must wait until the state before them is on disk."""
         self._has_output = trio.Event()
-        self._follows = trio.Event()
+        self._may_work = trio.Event()
         self._planned: Follow | None = None
         self.files = open_expert_store(source.source, model.files)
         conditions = conditions or conditions_of(model, self.files, pool.capacity_bytes, can_page=maps)
@@ -159,7 +155,7 @@ class CustodyDriver(CustodyInputs):
             self.take_plans(planned.held, self.held_before)
             self._pool.capacity_bytes = self.budget.pool_bytes
             self.reloader.plan(self.wanted)
-            self._follows.set()
+            self._may_work.set()
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Load experts next, because a request cannot reach any holder of them. The node must be able to page."""
@@ -170,6 +166,7 @@ class CustodyDriver(CustodyInputs):
     def leave(self) -> None:
         """Start handing all experts over. `leaving` reports the progress."""
         self.feed(HandOver())
+        self._may_work.set()
 
     async def hand_over(self, timeout_s: float, part: str) -> AsyncIterator[LeaveProgress]:
         """Give every expert (or other ``part``) to another node. Ends when that is done or no node accepts more."""
@@ -193,8 +190,7 @@ class CustodyDriver(CustodyInputs):
             await self._work()
 
     async def _work(self) -> None:
-        with trio.move_on_after(_PLAN_S_MAX):  # without a plan, it would load weights that are about to move elsewhere
-            await self._follows.wait()
+        await self._may_work.wait()  # Without a plan, it would load weights that are about to move elsewhere.
         while True:
             if not self._inbox:
                 self._woken = trio.Event()
