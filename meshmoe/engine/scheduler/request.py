@@ -210,8 +210,8 @@ class Request:
 
     @property
     def has_event_capacity(self) -> bool:
-        """Whether the event queue has space for another token's events."""
-        return self.events.room >= EVENTS_A_TOKEN_MAX
+        """Whether the event queue has space for another token's events, and for the progress of chunks in flight."""
+        return self.events.room >= EVENTS_A_TOKEN_MAX + self.flight.count
 
     @property
     def multi_step_max(self) -> int:

@@ -7,10 +7,11 @@ from itertools import pairwise
 import pytest
 import trio
 
-from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.sharing.drivers.routes import pipelines_of
 from tests.engine.scheduler.virtual_mesh import FAST_CPU, burst_of, note_tokens, tokens
 from tests.engine.support import complete
+from tests.sharing.remote.pipelines import in_chunks_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("engine simulation")]
 
@@ -164,6 +165,28 @@ def test_clients_that_stop_reading_do_not_keep_others_from_being_served(run, nod
         return took_s / idle_s
 
     assert run(case, nodes) < 2
+
+
+def test_the_progress_of_chunks_in_flight_waits_for_a_client_that_has_stopped_reading(run):
+    prompt = tokens(1, 800)
+
+    async def alone(engine, _mesh):
+        result = await complete(engine, prompt, max_tokens=4, ignore_eos=True)
+        return result.ids
+
+    async def case(engine, _mesh):
+        use_only_a_pipeline(engine)
+        backend = engine.backend
+        route = backend.routes.usual
+        backend.routes = replace(backend.routes, cuts={}, costs={route: in_chunks_of(16, route)})
+        sampling = SamplingParams(max_tokens=4, ignore_eos=True)
+        async with engine.generate(GenerationRequest(prompt_ids=prompt, sampling=sampling, progress=True)) as events:
+            await trio.sleep(10)
+            found = [event async for event in events]
+        assert len(found) > engine.limits.events_max + backend.routes.costs[route].in_flight_max
+        return [event.token_id for event in found if isinstance(event, TokenEvent)]
+
+    assert run(case, 2) == run(alone, 1)
 
 
 @pytest.mark.parametrize(("count", "apart_s"), [(2, 0.3), (6, 0.3), (6, 0.0)])
