@@ -29,7 +29,7 @@ from meshmoe.documents.document import UnreadableFileError
 from meshmoe.documents.reader import parse_document
 from meshmoe.engine.scheduler.follower import read_run
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.mesh.gossip.messages import unpack
+from meshmoe.mesh.gossip.values import unpack
 from meshmoe.model import bundled
 from meshmoe.model.config_file import load_config
 from meshmoe.model.files.local import read_index

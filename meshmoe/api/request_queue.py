@@ -18,9 +18,9 @@ from starlette.requests import Request
 from meshmoe.api.streaming import sender_of, while_wanted
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.units import format_size
-from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.fair_queue import FairQueue
 from meshmoe.engine.generation import Sender
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.state.settings import QUEUE_MAX
 
 BYTES_MAX = 512 << 20

@@ -94,6 +94,7 @@ DECISION = Journey(
         "transport/",
         "core/messages.py",
         "mesh/gossip/messages.py",
+        "mesh/gossip/values.py",
         "mesh/custody/messages.py",
     ),
 )

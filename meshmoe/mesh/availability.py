@@ -28,7 +28,7 @@ from meshmoe.mesh.gossip.roster import (
     parts_without,
     stored_bitmaps,
 )
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord
 
 _NAMED_MAX = 8

@@ -14,7 +14,7 @@ import torch
 
 from meshmoe.core.errors import JoinError
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
-from meshmoe.mesh.gossip.messages import NodeInfo
+from meshmoe.mesh.gossip.values import NodeInfo
 from meshmoe.state.settings import NodeSettings
 
 

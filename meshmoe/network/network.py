@@ -20,9 +20,9 @@ from meshmoe.core.expert_sets import NO_EXPERTS
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane, Message
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
-from meshmoe.mesh.gossip.messages import Value
 from meshmoe.mesh.gossip.reach import only_dials_out
-from meshmoe.mesh.gossip.store import NodeView, View, reaches_of
+from meshmoe.mesh.gossip.values import Value
+from meshmoe.mesh.gossip.view import NodeView, View, reaches_of
 from meshmoe.mesh.membership.config import PRESETS
 from meshmoe.mesh.membership.events import (
     Doubted,

@@ -16,9 +16,10 @@ from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.expert_pool import PoolChange
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish, Withdraw
-from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, HoldingsNews, Value
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
 from meshmoe.mesh.gossip.roster import Roster
-from meshmoe.mesh.gossip.store import NodeView, View
+from meshmoe.mesh.gossip.values import HoldingsNews, Value
+from meshmoe.mesh.gossip.view import NodeView, View
 from meshmoe.mesh.membership.events import Received, Tick
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import MemberState

@@ -7,7 +7,7 @@ import logging
 from meshmoe.core.ids import NodeId, in_words
 from meshmoe.mesh.gossip.machine import Publish
 from meshmoe.mesh.gossip.reach import Reach, members_between
-from meshmoe.mesh.gossip.store import trusted_reaches
+from meshmoe.mesh.gossip.view import trusted_reaches
 from meshmoe.network.peers import GossipDriver
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parcel
 from meshmoe.transport.codec import Decoded

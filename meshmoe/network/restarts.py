@@ -15,7 +15,7 @@ import trio
 from meshmoe.core.expert_sets import ExpertSet, union
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.network.peers import GossipDriver
 from meshmoe.tasks import next_beat
 from meshmoe.transport.base import Parcel

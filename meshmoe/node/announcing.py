@@ -12,7 +12,7 @@ from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.loading.source import ModelSource
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.mesh.gossip.deletions import deletions_to_publish
-from meshmoe.mesh.gossip.messages import (
+from meshmoe.mesh.gossip.values import (
     DISK_PROBLEM_CHARS_MAX,
     ROUTED_NODES_MAX,
     ApiAccess,

@@ -21,8 +21,9 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.encoder_gpus import encoder_gpus
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of_loaded
 from meshmoe.loading.closing import unmap_weights

@@ -38,7 +38,7 @@ from meshmoe.core.token import Contact
 from meshmoe.library.removal import mark_in_use
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.custody.records import next_generation
-from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.values import ApiAccess
 from meshmoe.mesh.table.events import BeganAsleep
 from meshmoe.network.addresses import WILDCARDS, everywhere
 from meshmoe.network.admission_driver import AdmissionDriver

@@ -16,7 +16,7 @@ from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import Availability, OwnState, start_advice
 from meshmoe.mesh.gossip.roster import stored_bitmaps
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.mesh.membership.messages import Member, MemberState
 from meshmoe.mesh.placement.cost.request_time import Contributions

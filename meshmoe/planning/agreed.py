@@ -15,7 +15,7 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.virtual_clock import Clock
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Floats, Machine, Mask, ModelBytes, OwnUse
 from meshmoe.mesh.placement.events import Changed, MessageReceived, PlannerEffect, PlannerEvent, PublishPlan, Wake

@@ -17,7 +17,7 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuRoom, gpu_room
-from meshmoe.engine.engine import EngineLimits, gpu_shares
+from meshmoe.engine.limits import EngineLimits, gpu_shares
 from meshmoe.engine.loaded_model import LoadedModel, usable_gpus
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.gpu import Device, GpuError

@@ -10,7 +10,7 @@ from itertools import groupby
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
-from meshmoe.mesh.gossip.messages import PlanMove
+from meshmoe.mesh.gossip.values import PlanMove
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.status.schema import NodeStatus, PeerStatus
 

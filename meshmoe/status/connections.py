@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.gossip.reach import Reach, depended_on, only_dials_out
 from meshmoe.mesh.gossip.roster import Views
-from meshmoe.mesh.gossip.store import reaches_of
+from meshmoe.mesh.gossip.view import reaches_of
 from meshmoe.status.schema import DIRECT, PeerStatus
 
 

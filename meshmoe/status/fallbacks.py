@@ -22,7 +22,7 @@ from meshmoe.core.messages import is_address
 from meshmoe.core.system import system
 
 if TYPE_CHECKING:  # the client imports this module, and does without NumPy
-    from meshmoe.mesh.gossip.messages import ApiAccess
+    from meshmoe.mesh.gossip.values import ApiAccess
 
 PATH = "/mesh/fallbacks"
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from meshmoe.cli.launch import policies
 from meshmoe.cli.launch.agents import AGENTS
 from meshmoe.cli.main import cli
-from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.values import ApiAccess
 from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served

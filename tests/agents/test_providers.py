@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.values import ApiAccess
 from tests.api.chatting import ChattingService
 from tests.api.serving import Served
 

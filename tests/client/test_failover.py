@@ -29,7 +29,7 @@ from meshmoe.client import Answer, NoNodeError, failover
 from meshmoe.client.answer import place_of
 from meshmoe.core import errors
 from meshmoe.core.errors import ConfigError, MeshmoeError, NotReadyError, RequestError
-from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.values import ApiAccess
 from meshmoe.status.fallbacks import Fallback, fallback_to, signed
 from tests.api.scripted import TEXT, ScriptedService, tokenizer
 from tests.api.serving import Served

@@ -19,8 +19,9 @@ import meshmoe.model.bundled
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.remote_interface import LayerCall, RemoteExperts
 from meshmoe.engine.runtime.job import Call, Job

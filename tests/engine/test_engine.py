@@ -11,8 +11,9 @@ import trio
 
 import meshmoe.engine.engine as engine_module
 from meshmoe.core.errors import RequestError
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import FinishEvent, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import OFF
 from meshmoe.native.library import ThreadPool
 from tests.engine.support import complete, edge, edge_pool, request, with_engine

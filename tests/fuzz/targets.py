@@ -36,7 +36,7 @@ from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.records import decode_state
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.gossip import messages as news
+from meshmoe.mesh.gossip import values as news
 from meshmoe.mesh.gossip.config import DEFAULT as GOSSIP
 from meshmoe.mesh.gossip.machine import Gossip
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES

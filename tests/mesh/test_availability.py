@@ -12,10 +12,11 @@ from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.mesh.availability import Availability, HubAccess, OwnState, SwitchOff
-from meshmoe.mesh.gossip.messages import Endpoints, NodeInfo
+from meshmoe.mesh.gossip.messages import Endpoints
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import NodeInfo
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.switching.target import RunnerReport
 from meshmoe.status.schema import PeerStatus

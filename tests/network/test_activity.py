@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import Holdings, Load
+from meshmoe.mesh.gossip.values import Holdings, Load
 from meshmoe.network.activity import IDLE_AFTER_S, IDLE_BEAT_S, Activity
 from meshmoe.network.peers import GossipDriver
 

@@ -12,7 +12,7 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, pack_bitmap
+from meshmoe.mesh.gossip.values import Claims, Demand, Holdings, Link, Links, pack_bitmap
 from meshmoe.sharing.remote.server import CallLimiter
 from meshmoe.transport.codec import TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows, Unit, UnitRequest

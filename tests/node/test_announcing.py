@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import Link
+from meshmoe.mesh.gossip.values import Link
 from meshmoe.node.announcing import _link_news
 
 ME, PEER = NodeId("a"), NodeId("b")

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.gossip.values import Grouping
 from meshmoe.mesh.placement.router import Router
 from meshmoe.routes.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with

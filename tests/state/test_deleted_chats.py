@@ -10,8 +10,8 @@ from meshmoe.core.chat_tags import is_of_deleted_chat, prefix_for, salt_for, tag
 from meshmoe.engine.kvcache.layout import Prefix
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.mesh.gossip.deletions import deletions_to_publish
-from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.usage import CALLERS_SHOWN_MAX, KeyUsage, Usage
+from meshmoe.mesh.gossip.values import pack
 from meshmoe.state.deleted_chats import DeletedChats
 from meshmoe.state.paths import DELETED_CHATS
 from meshmoe.state.saved_prompts import KEPT_S

@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.mesh.gossip.messages import PlanMove
+from meshmoe.mesh.gossip.values import PlanMove
 from meshmoe.status.benefits import add_benefits, describe_move
 from meshmoe.status.findings import findings_of
 from meshmoe.status.weights import MoveStatus, PlacementStatus

@@ -4,7 +4,7 @@ import pytest
 
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.mesh.gossip.reach import Reach
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.network.reachability import firewall_advice
 from meshmoe.status.connections import add_connections
 from meshmoe.status.findings.machines import describe_connections

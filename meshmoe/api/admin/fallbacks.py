@@ -22,7 +22,7 @@ from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
 from meshmoe.core.messages import Lane
-from meshmoe.mesh.gossip.messages import TRUSTED_NETWORKS_MAX, ApiAccess
+from meshmoe.mesh.gossip.values import TRUSTED_NETWORKS_MAX, ApiAccess
 from meshmoe.network.addresses import local_addresses
 from meshmoe.node.node import Node
 from meshmoe.status.fallbacks import Fallback, fallback_to, local_url, signed

@@ -53,7 +53,7 @@ from meshmoe.core.process.kept_sockets import (
 )
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
-from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.values import ApiAccess
 from meshmoe.node.leaving import StartCheck
 from meshmoe.node.node import Node
 from meshmoe.node.serving.accepted import AcceptedRequests

@@ -30,9 +30,10 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import names_of, reserve_bytes
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.speculative import AUTO, OFF
 from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth

@@ -13,8 +13,8 @@ import msgspec
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.custody.records import CustodyState
-from meshmoe.mesh.gossip.messages import Claims
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import Claims
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.membership.events import Received, Send, Tick
 
 HUB = NodeId("@hub")

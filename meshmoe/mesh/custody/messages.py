@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from meshmoe.core.messages import Generation, Message
 from meshmoe.mesh.custody.rule import Slot
-from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.values import Claims
 from meshmoe.mesh.gossip.whereabouts import LayerBitmaps
 
 type AskNumber = Annotated[int, Meta(ge=1, lt=1 << 53)]

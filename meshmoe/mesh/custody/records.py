@@ -43,7 +43,7 @@ from meshmoe.mesh.custody.rule import (
     stamp_of,
 )
 from meshmoe.mesh.custody.stamps import Stamps, entries_of
-from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.values import Claims
 
 _MAGIC = b"meshmoe custody 1\n"
 _DIGEST_BYTES = 20

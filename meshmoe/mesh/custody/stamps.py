@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
 from meshmoe.core.expert_sets import ExpertNumbers, ExpertSet, union
-from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.values import Claims
 
 type Stamps = Sequence[tuple[int, ExpertSet]]
 """One node's claims: each number of `meshmoe.mesh.custody.rule.stamp_of`, with the experts that have it."""

@@ -10,7 +10,7 @@ from meshmoe.core.expert_sets import NO_EXPERTS, ExpertMap, ExpertSet, ExpertSiz
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.rule import SLOTS_MAX, Claim, claim_of
 from meshmoe.mesh.custody.stamps import Stamps, stamps_in
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 
 
 class ClaimGroup(NamedTuple):

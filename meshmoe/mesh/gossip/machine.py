@@ -33,25 +33,18 @@ from meshmoe.mesh.gossip.config import GossipConfig
 from meshmoe.mesh.gossip.messages import (
     MESSAGE_OVERHEAD_BYTES,
     NODES_MAX,
-    Agreement,
-    Claims,
     GossipDelta,
     GossipDigest,
     GossipPush,
-    Holdings,
-    Links,
     NodeDelta,
     NodeDigest,
-    NodeInfo,
-    Plan,
-    Value,
     delta_bytes,
     digest_bytes,
-    key_of,
     message_bytes,
-    pack,
 )
-from meshmoe.mesh.gossip.store import Replica, Store, View
+from meshmoe.mesh.gossip.store import Replica, Store
+from meshmoe.mesh.gossip.values import Agreement, Claims, Holdings, Links, NodeInfo, Plan, Value, key_of, pack
+from meshmoe.mesh.gossip.view import View
 from meshmoe.mesh.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport

@@ -15,9 +15,9 @@ import msgspec
 from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import VALUE_BYTES_MAX
 from meshmoe.mesh.gossip.reach import are_linked, connected_parts
-from meshmoe.mesh.gossip.store import NodeView, reaches_of
+from meshmoe.mesh.gossip.values import VALUE_BYTES_MAX
+from meshmoe.mesh.gossip.view import NodeView, reaches_of
 from meshmoe.mesh.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport

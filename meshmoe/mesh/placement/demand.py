@@ -25,7 +25,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.mesh.gossip.messages import Demand, pack_rates
+from meshmoe.mesh.gossip.values import Demand, pack_rates
 from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_MAX, PROMPT_ROWS, Floats, OwnUse
 from meshmoe.routes.stages import RESPONSE_TOKENS
 

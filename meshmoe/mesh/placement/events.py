@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.view import PlannerView
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import NodeInfo
+from meshmoe.mesh.gossip.values import NodeInfo
 from meshmoe.mesh.placement.cost.groups import Group, groups_of, pipeline_s, saving, speedups
 from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import mean_miss_times, miss_times, paged_shares

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshmoe.mesh.gossip.messages import PlanMove
+from meshmoe.mesh.gossip.values import PlanMove
 from meshmoe.mesh.placement.cost.inputs import Mask, MeshCosts
 from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.search.plan import cost_s, shrunk, works

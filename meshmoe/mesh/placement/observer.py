@@ -14,8 +14,8 @@ import numpy as np
 
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.mesh.gossip.messages import Grouping
-from meshmoe.mesh.gossip.store import NodeView, View
+from meshmoe.mesh.gossip.values import Grouping
+from meshmoe.mesh.gossip.view import NodeView, View
 from meshmoe.mesh.placement.cost.inputs import UNKNOWN, Link, Mask, MeshCosts, ModelBytes, OwnUse
 from meshmoe.mesh.placement.messages import as_set
 from meshmoe.mesh.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts

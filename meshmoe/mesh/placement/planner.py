@@ -33,7 +33,7 @@ import numpy as np
 from meshmoe.core.expert_sets import ExpertSet, union
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
-from meshmoe.mesh.gossip.messages import Plan, PlanMove
+from meshmoe.mesh.gossip.values import Plan, PlanMove
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.token_time import layers_held

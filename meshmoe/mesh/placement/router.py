@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.gossip.values import Grouping
 from meshmoe.mesh.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
 from meshmoe.mesh.placement.cost.groups import Group, exchanges_s
 from meshmoe.mesh.placement.cost.inputs import CALLS_SLOWER, CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts

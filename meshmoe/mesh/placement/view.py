@@ -12,9 +12,9 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import RATES, Load, NodeInfo, Plan
 from meshmoe.mesh.gossip.reach import are_linked
-from meshmoe.mesh.gossip.store import NodeView, reaches_of
+from meshmoe.mesh.gossip.values import RATES, Load, NodeInfo, Plan
+from meshmoe.mesh.gossip.view import NodeView, reaches_of
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import (
     DISK_BYTES_PER_S,

@@ -24,8 +24,8 @@ from meshmoe.library.matching import DEFAULT_NAME, Copy, Names, is_among, is_def
 from meshmoe.library.places import served_copies
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import last_seen, start_advice
-from meshmoe.mesh.gossip.messages import LocalModelInfo
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import LocalModelInfo
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.mesh.table.events import SharedModel

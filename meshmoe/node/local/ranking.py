@@ -20,7 +20,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import ModelOffer
+from meshmoe.mesh.gossip.values import ModelOffer
 from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, Patience
 
 

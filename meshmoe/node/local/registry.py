@@ -13,7 +13,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
 from meshmoe.loading.source import ModelSource
-from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels
+from meshmoe.mesh.gossip.values import LocalModelInfo, LocalModels
 from meshmoe.mesh.table.events import Request, SharedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.network.network import Network

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import LocalModelInfo, ModelOffer
+from meshmoe.mesh.gossip.values import LocalModelInfo, ModelOffer
 from meshmoe.mesh.table.events import Request
 from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network

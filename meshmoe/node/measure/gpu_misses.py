@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from meshmoe.mesh.gossip.messages import MISS_PERCENT_MAX
+from meshmoe.mesh.gossip.values import MISS_PERCENT_MAX
 
 _SERVED_STEP_PERCENT = 5
 """The share for display is published again when it has moved by so many points."""

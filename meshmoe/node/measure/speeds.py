@@ -9,7 +9,7 @@ from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
-from meshmoe.mesh.gossip.store import View
+from meshmoe.mesh.gossip.view import View
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.slowdown import Slowdown

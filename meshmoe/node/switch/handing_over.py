@@ -18,7 +18,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.loading.closing import close_weights
 from meshmoe.loading.source import ModelSource
-from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
+from meshmoe.mesh.gossip.values import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.network import Network

@@ -32,7 +32,7 @@ from meshmoe.loading.trunk import load_for_node
 from meshmoe.memory.division import holdable_bytes
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
-from meshmoe.mesh.gossip.messages import pack_bitmap, unpack_bitmap
+from meshmoe.mesh.gossip.values import pack_bitmap, unpack_bitmap
 from meshmoe.mesh.switching.machine import Downloaded, Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import (
     NAME_CHARS_MAX,

@@ -12,8 +12,8 @@ import trio
 from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.ids import NodeId, in_words
 from meshmoe.memory.division import holdable_bytes
-from meshmoe.mesh.gossip.messages import pack, pack_bitmap
 from meshmoe.mesh.gossip.roster import Views
+from meshmoe.mesh.gossip.values import pack, pack_bitmap
 from meshmoe.mesh.gossip.whereabouts import Waiting, WaitingModel
 from meshmoe.mesh.switching.machine import obstacle_to
 from meshmoe.mesh.switching.records import EXPERTS_MAX, ModelRef, Outcome, Preparation

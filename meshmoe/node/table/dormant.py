@@ -18,7 +18,7 @@ from meshmoe.loading.source import ModelSource
 from meshmoe.memory.division import holdable_bytes
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.mesh.availability import Availability, OwnState
-from meshmoe.mesh.gossip.messages import pack
+from meshmoe.mesh.gossip.values import pack
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.table.events import ModelMemory
 from meshmoe.model.checkpoint import Checkpoint

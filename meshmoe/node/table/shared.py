@@ -12,7 +12,7 @@ import trio
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.roster import runner_reports
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import MeshState, ModelKey, Request, SharedModel
 from meshmoe.mesh.table.machine import ModelTable

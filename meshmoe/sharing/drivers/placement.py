@@ -19,7 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.units import format_duration
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.gossip.messages import Demand
+from meshmoe.mesh.gossip.values import Demand
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import Contributions

@@ -19,7 +19,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.gossip.messages import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
+from meshmoe.mesh.gossip.values import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
 from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
 from meshmoe.mesh.placement.router import Router, Routes

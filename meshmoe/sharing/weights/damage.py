@@ -21,7 +21,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.core.files import write_whole
 from meshmoe.engine.engine import Engine
-from meshmoe.mesh.gossip.messages import KV_EPOCH_MAX, KvEpoch
+from meshmoe.mesh.gossip.values import KV_EPOCH_MAX, KvEpoch
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.network.activity import IDLE_BEAT_S
 from meshmoe.network.peers import GossipDriver

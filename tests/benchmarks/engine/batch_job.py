@@ -21,7 +21,7 @@ from time import perf_counter
 import trio
 
 from meshmoe.core.system import system
-from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.lab.local_mesh import open_local_mesh
 
 WINDOW_S = 3.0

@@ -28,8 +28,9 @@ def written_per_s(model_path, packed):
     import trio
 
     from meshmoe.engine.backends.expert_pool import ExpertPool
-    from meshmoe.engine.engine import EngineLimits, open_engine
+    from meshmoe.engine.engine import open_engine
     from meshmoe.engine.generation import GenerationRequest, SamplingParams
+    from meshmoe.engine.limits import EngineLimits
     from meshmoe.engine.loaded_model import load_model
     from meshmoe.engine.speculative import OFF
     from meshmoe.model.checkpoint import Checkpoint

@@ -17,8 +17,9 @@ from statistics import median
 import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _experts, make_random_gguf

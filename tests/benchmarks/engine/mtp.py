@@ -22,9 +22,10 @@ from transformers import AutoConfig
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.drafters.mtp import MtpSequence
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationStats, SamplingParams
 from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.sampling.sampler import Sampler

@@ -17,8 +17,9 @@ import trio
 
 from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.servers.limits import Limits

@@ -19,7 +19,7 @@ from meshmoe.core.messages import Endpoints
 from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, Publish
-from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
+from meshmoe.mesh.gossip.values import Holdings, Load, NodeInfo
 from meshmoe.mesh.membership.events import MemberAlive, Received, Send, Tick
 from meshmoe.mesh.membership.messages import Member, MemberState
 from tests.mesh.gossip.workload import BENCH, Model, Workload

@@ -11,7 +11,8 @@ import trio
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import OFF
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until
 

@@ -12,7 +12,8 @@ from safetensors.torch import load_file, save_file
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.native.families import FAMILIES
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models import tiny as tiny_models

@@ -13,11 +13,12 @@ import torch
 import trio
 
 from meshmoe.core.chat_tags import prefix_for, salt_for, tag_for
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.kvcache import disk as disk_module
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint

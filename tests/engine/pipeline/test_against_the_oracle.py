@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import trio
 
-from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.kvcache.remote import PrefillRoute
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models import tiny
 from meshmoe.lab.sim.engine import models

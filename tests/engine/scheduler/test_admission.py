@@ -13,8 +13,9 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshmoe.engine.backends.transformers import backend as backend_module
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import Sender, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, request, subset, until, with_engine

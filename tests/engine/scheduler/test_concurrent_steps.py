@@ -9,8 +9,9 @@ from functools import partial
 import pytest
 import trio
 
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.scheduler import step_plan
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset

@@ -9,8 +9,9 @@ import pytest
 import torch
 import trio
 
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import parse_draft_mode
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 from tests.variants import slow_except

@@ -13,7 +13,8 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.backend import NativeBatch
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.scheduler import prefill, scheduler
 from meshmoe.engine.scheduler.step_planner import StepPlanner

@@ -12,7 +12,7 @@ import trio
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerRange
-from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.routing.choice import History, Loads, choose
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.runtime.job import Priority

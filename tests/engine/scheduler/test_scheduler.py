@@ -14,8 +14,9 @@ from meshmoe.core.errors import RequestError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.peer_calls import PeerCalls
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.engine.sampling.sampler import SamplingParams
 from meshmoe.engine.scheduler.request import TokenEmitter

@@ -10,8 +10,9 @@ import trio
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.kvcache.blocks import LASTING_TOKENS, SNAPSHOT_TOKENS, NoBlocksError
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler import step_plan
 from meshmoe.engine.scheduler.scheduler import Scheduler

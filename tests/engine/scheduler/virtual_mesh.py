@@ -9,9 +9,9 @@ import trio
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.remote import PrefillRoute
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.sim.engine import nodes as simulated
 from meshmoe.lab.sim.engine.models import load_kind

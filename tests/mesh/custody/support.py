@@ -18,8 +18,8 @@ from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import ClaimAnswer, ClaimQuestion
 from meshmoe.mesh.custody.rule import Claim, NodeRun, stamp_of
 from meshmoe.mesh.custody.stamps import entries_of, stamps_in
-from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo, pack_bitmap
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import Holdings, Load, NodeInfo, pack_bitmap
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.membership.events import Received, Send, Tick
 

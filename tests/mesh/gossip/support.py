@@ -6,7 +6,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip
-from meshmoe.mesh.gossip.messages import Entry, GossipPush, Holdings, NodeDelta, pack
+from meshmoe.mesh.gossip.messages import Entry, GossipPush, NodeDelta
+from meshmoe.mesh.gossip.values import Holdings, pack
 from meshmoe.mesh.membership.events import MemberAlive, Received, Send, Tick
 from meshmoe.mesh.membership.messages import Member, MemberState
 

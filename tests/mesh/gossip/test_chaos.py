@@ -13,7 +13,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import Holdings, Load
+from meshmoe.mesh.gossip.values import Holdings, Load
 from meshmoe.mesh.membership.events import Doubted, NameConflict
 from tests.mesh.membership.virtual import VirtualNet
 from tests.variants import slow_except

@@ -6,7 +6,7 @@ import pytest
 
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import Link, Links, Load, pack
+from meshmoe.mesh.gossip.values import Link, Links, Load, pack
 from meshmoe.mesh.membership.config import MESH_NODES_MAX
 from tests.mesh.membership.virtual import VirtualNet, bytes_per_s, sent_by
 

@@ -11,7 +11,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
+from meshmoe.mesh.gossip.values import Holdings, Load, NodeInfo
 from tests.benchmarks.network.gossip import rounds_to_converge, spread, talking_mesh, traffic
 from tests.mesh.gossip.workload import EDGE, Model
 from tests.mesh.membership.virtual import VirtualNet

@@ -5,17 +5,8 @@ from itertools import pairwise
 from meshmoe.core.ids import ExpertId
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import (
-    Claims,
-    GossipDigest,
-    GossipPush,
-    Holdings,
-    Links,
-    Load,
-    NodeDigest,
-    NodeInfo,
-    pack,
-)
+from meshmoe.mesh.gossip.messages import GossipDigest, GossipPush, NodeDigest
+from meshmoe.mesh.gossip.values import Claims, Holdings, Links, Load, NodeInfo, pack
 from meshmoe.mesh.membership.events import Tick
 from tests.mesh.gossip.support import GENERATION, HERE, ME, A, B, Bench, holdings, keys, sent
 

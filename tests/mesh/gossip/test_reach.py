@@ -6,8 +6,8 @@ import networkx as nx
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshmoe.mesh.gossip.messages import pack, unpack
 from meshmoe.mesh.gossip.reach import Reach, are_linked, connected_parts, depended_on, members_between, only_dials_out
+from meshmoe.mesh.gossip.values import pack, unpack
 
 NAMES = "abcde"
 DIALS = st.sets(st.sampled_from(list(permutations(NAMES, 2))))

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import LocalModelInfo, NodeInfo, pack, unpack
 from meshmoe.mesh.gossip.roster import FORGET_AFTER_S, Roster
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import LocalModelInfo, NodeInfo, pack, unpack
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored
 
 SOME = ExpertSet.of([ExpertId(0, 1), ExpertId(2, 9)]).bitmaps()

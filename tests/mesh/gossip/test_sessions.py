@@ -9,7 +9,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, Publish, Withdraw
-from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
+from meshmoe.mesh.gossip.values import Holdings, Load, NodeInfo
 
 A, B = NodeId("a"), NodeId("b")
 DAY, NIGHT = "a" * 40, "b" * 40

@@ -5,15 +5,8 @@ from dataclasses import replace
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import (
-    GossipDelta,
-    GossipDigest,
-    GossipPush,
-    Holdings,
-    Load,
-    NodeDigest,
-    message_bytes,
-)
+from meshmoe.mesh.gossip.messages import GossipDelta, GossipDigest, GossipPush, NodeDigest, message_bytes
+from meshmoe.mesh.gossip.values import Holdings, Load
 from meshmoe.mesh.membership.events import MemberDead, Send
 from meshmoe.mesh.membership.messages import MemberState
 from tests.mesh.gossip.support import GENERATION, ME, A, B, Bench, C, holdings, keys, member, sent

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import (
+from meshmoe.mesh.gossip.values import (
     RATE_UNIT,
     RATES,
     VALUE_BYTES_MAX,

@@ -5,9 +5,9 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import Agreement, Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
-from meshmoe.mesh.gossip.messages import key_of as key
-from meshmoe.mesh.gossip.store import View, holder_digest
+from meshmoe.mesh.gossip.values import Agreement, Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
+from meshmoe.mesh.gossip.values import key_of as key
+from meshmoe.mesh.gossip.view import View, holder_digest
 
 A, B, C = (NodeId(name) for name in "abc")
 HERE = Endpoints("10.0.0.1", 7000)

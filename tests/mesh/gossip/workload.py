@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from random import Random
 
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
+from meshmoe.mesh.gossip.values import Claims, Demand, Holdings, Link, Links, Load, NodeInfo, pack_bitmap
 from tests.mesh.membership.virtual import VirtualNet, VirtualNode
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
 from meshmoe.mesh.placement.cost.token_time import token_times

@@ -9,8 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from meshmoe.mesh.gossip.messages import Hardware, Link
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import Hardware, Link
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.placement.cost.inputs import UNKNOWN, ModelBytes, OwnUse
 from meshmoe.mesh.placement.messages import pack_held, unpack_held
 from meshmoe.mesh.placement.router import Router

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.placement import planner as planning
 from meshmoe.mesh.placement.cost.inputs import OwnUse
 from meshmoe.mesh.placement.events import PeerRestarting, Wake

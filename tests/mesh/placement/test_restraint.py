@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from meshmoe.mesh.gossip.messages import Load, Plan
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import Load, Plan
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times

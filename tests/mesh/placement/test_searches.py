@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement import planner as planning
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse

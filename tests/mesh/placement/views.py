@@ -4,8 +4,8 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import Demand, NodeInfo, Plan
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import Demand, NodeInfo, Plan
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.placement.cost.inputs import ModelBytes, OwnUse
 from meshmoe.mesh.placement.view import planner_view_of
 

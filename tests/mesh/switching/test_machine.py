@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
 from meshmoe.library.history import HISTORY_FILE, read_history
-from meshmoe.mesh.gossip.messages import pack, unpack
+from meshmoe.mesh.gossip.values import pack, unpack
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
     Coverage,

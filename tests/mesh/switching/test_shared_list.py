@@ -6,7 +6,7 @@ from itertools import permutations
 import msgspec
 
 from meshmoe.lab.sim.protocols.table.switching import EXPERTS, FIRST, SMALL
-from meshmoe.mesh.gossip.messages import pack_bitmap
+from meshmoe.mesh.gossip.values import pack_bitmap
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.records import NO_MODEL, Ledger, Preparation, SharedList, SharedRef
 

@@ -9,7 +9,7 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.library.matching import Copy, Names, resolve
 from meshmoe.library.recommended import full_name
-from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
+from meshmoe.mesh.gossip.values import LocalModelInfo, LocalModels, pack, unpack
 from meshmoe.node.local.download import pullable_name
 
 MESH = ["Big", "gpt-4", "Org/Big"]

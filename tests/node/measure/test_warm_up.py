@@ -9,8 +9,9 @@ import trio
 
 from meshmoe.engine.backends.native.backend import NativeBatch
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.speculative import DEPTH_MAX
 from meshmoe.native.gpu import GpuUse
 from meshmoe.node.measure.warm_up import warm_up

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.mesh.gossip.messages import Holdings
-from meshmoe.mesh.gossip.store import View
+from meshmoe.mesh.gossip.values import Holdings
+from meshmoe.mesh.gossip.view import View
 from meshmoe.network.peers import Peers
 from meshmoe.node.coverage import Coverage
 

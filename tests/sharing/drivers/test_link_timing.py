@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.mesh.gossip.messages import NodeInfo, Plan
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.values import NodeInfo, Plan
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.placement.observer import _may_group
 from meshmoe.sharing.drivers.group.timing import Link, _combined
 from meshmoe.sharing.remote.group_links import ExchangeTimes

@@ -18,7 +18,7 @@ from meshmoe.engine.routing.choice import History, Loads, choose
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.gossip.messages import Load, LongestRoute
+from meshmoe.mesh.gossip.values import Load, LongestRoute
 from meshmoe.sharing.drivers import routes
 from meshmoe.sharing.drivers.routes import PipelineRoutes
 from tests.mesh.placement.unequal_meshes import WHOLE, holding, machine, mesh_with

@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerRange
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.remote_interface import PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Priority

@@ -13,8 +13,9 @@ import torch
 import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.bandwidth import readers

@@ -29,8 +29,9 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy, Moves
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.speculative import OFF

@@ -14,10 +14,10 @@ import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import LayerRange
-from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.pipeline.times import assumed_costs
 from meshmoe.engine.speculative import parse_draft_mode

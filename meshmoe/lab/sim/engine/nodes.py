@@ -25,9 +25,10 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, NoBlocksError
 from meshmoe.engine.kvcache.store import KvStore
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.engine.scheduler.emitter import EventQueue

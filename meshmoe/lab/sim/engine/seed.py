@@ -17,8 +17,9 @@ import trio
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, OverloadedError
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.engine import Engine, EngineLimits
+from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.scheduler.layer_server import EXPIRY_CHECK_S
 from meshmoe.engine.scheduler.remote_sequences import IDLE_S_MAX
 from meshmoe.engine.speculative import OFF

@@ -15,7 +15,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.gossip.reach import Reach, members_between
 from meshmoe.mesh.gossip.roster import Views
-from meshmoe.mesh.gossip.store import trusted_reaches
+from meshmoe.mesh.gossip.view import trusted_reaches
 
 _SHARE = 0.2
 """The share of seeds in which some nodes cannot dial others."""

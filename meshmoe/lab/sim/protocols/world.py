@@ -29,8 +29,9 @@ from meshmoe.lab.sim.protocols.firewalls import Firewalls
 from meshmoe.lab.sim.protocols.process import Alarm, Network, Process
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish
-from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, GossipDelta, GossipPush, Value
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, GossipDelta, GossipPush
 from meshmoe.mesh.gossip.roster import Views
+from meshmoe.mesh.gossip.values import Value
 from meshmoe.mesh.membership import events
 from meshmoe.mesh.membership.config import LAN
 from meshmoe.mesh.membership.machine import Membership

@@ -14,7 +14,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.engine import Engine
-from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.gossip.values import Grouping
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
 from meshmoe.mesh.placement.group_machine import (
     Dissolve,

@@ -11,7 +11,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.mesh.gossip.messages import ExchangeLink
+from meshmoe.mesh.gossip.values import ExchangeLink
 from meshmoe.mesh.placement.cost.groups import EXCHANGES, MEMBERS_MAX
 from meshmoe.mesh.placement.cost.inputs import READ_BYTES_PER_S
 from meshmoe.mesh.placement.group_machine import WAIT_S_MAX, Withdrawal

@@ -16,9 +16,10 @@ from meshmoe.engine.backends.native.drafters.mtp import MtpModel
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.draft_loading import attach_mtp, draft_warning, with_draft_model
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationStats, SamplingParams
 from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import OFF, parse_draft_mode

@@ -4,7 +4,8 @@ import ctypes
 
 import trio
 
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.native.gpu_model import GpuModel
 from tests.engine.support import complete, pool_of

@@ -24,10 +24,11 @@ from meshmoe.engine.backends.native.gpu_division import (
 from meshmoe.engine.backends.native.offload.vram import VramExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.encoder_gpus import EncoderGpus
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row
 from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, _Alone, differences, equal_shares, outputs
 from meshmoe.lab.bench.kernels import PARTS, KernelTrial, measure_kernels

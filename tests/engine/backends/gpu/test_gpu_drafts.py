@@ -10,8 +10,9 @@ import torch
 import trio
 
 from meshmoe.engine.draft_loading import draft_warning
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu

@@ -27,8 +27,9 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, gpu_room, lone_memory
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu

@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload import gpu_layers, pinning, vram
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill

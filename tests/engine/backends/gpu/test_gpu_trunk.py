@@ -17,10 +17,11 @@ from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, gpu_room, reserve_bytes
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk import layer_use
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.kvcache.layout import layer_mask
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import fill, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu

@@ -13,7 +13,8 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.lab.emulation.gpu import EmulatedGpu

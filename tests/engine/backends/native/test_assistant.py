@@ -15,7 +15,8 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.drafters.assistant import Assistant, AssistantDrafts
 from meshmoe.engine.draft_loading import attach_mtp, draft_warning, with_draft_model
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint

@@ -14,7 +14,8 @@ from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.engine import draft_loading
 from meshmoe.engine.backends.native.drafters.draft_model import PREFILL_ROWS, SINK_TOKENS
 from meshmoe.engine.draft_loading import with_draft_model
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint

@@ -12,9 +12,10 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel, MtpSequence, quantize_head
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, KvSequence
+from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import AUTO, MTP, OFF, DraftLengths, parse_draft_mode

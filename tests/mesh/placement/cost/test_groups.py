@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from meshmoe.mesh.gossip.messages import ExchangeLink, Grouping, Load
+from meshmoe.mesh.gossip.values import ExchangeLink, Grouping, Load
 from meshmoe.mesh.placement.cost.chunks import chunk_costs
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.groups import Group, group_prefill_times, pipeline_s

@@ -23,8 +23,8 @@ from meshmoe.lab.sim.protocols.table.switching import BROKEN, EXPERTS, FIRST, FL
 from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.availability import Availability, OwnState
 from meshmoe.mesh.gossip.machine import Withdraw
-from meshmoe.mesh.gossip.messages import Holdings, LocalModelInfo, LocalModels, NodeInfo, pack_bitmap
 from meshmoe.mesh.gossip.roster import Roster, is_serving, runner_reports
+from meshmoe.mesh.gossip.values import Holdings, LocalModelInfo, LocalModels, NodeInfo, pack_bitmap
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.machine import SwitchMachine

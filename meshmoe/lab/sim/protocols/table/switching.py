@@ -17,8 +17,8 @@ from meshmoe.core.messages import Endpoints
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.protocols.process import Alarm, Weather
 from meshmoe.lab.sim.protocols.world import Node, Say, World
-from meshmoe.mesh.gossip.messages import pack_bitmap
 from meshmoe.mesh.gossip.roster import switch_reports
+from meshmoe.mesh.gossip.values import pack_bitmap
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import Ledger, ModelRef, Preparation, Switch

@@ -28,7 +28,7 @@ from meshmoe.mesh.custody.events import (
     Released,
 )
 from meshmoe.mesh.custody.machine import CustodyMachine
-from meshmoe.mesh.gossip.messages import Value
+from meshmoe.mesh.gossip.values import Value
 from meshmoe.mesh.membership.events import Send, Tick
 from meshmoe.network.transfers.credit import CREDIT
 from meshmoe.transport.messages import CHUNK_BYTES

@@ -16,7 +16,7 @@ from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.lab.sim.protocols.process import Process
 from meshmoe.mesh.gossip.machine import Gossip
-from meshmoe.mesh.gossip.messages import ExchangeLink, Value
+from meshmoe.mesh.gossip.values import ExchangeLink, Value
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.groups import PEER_S
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse

@@ -12,7 +12,7 @@ from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, union
 from meshmoe.lab.sim.protocols.weights.world import WeightsWorld
 from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.rule import SLOTS_MAX
-from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.view import NodeView
 from meshmoe.mesh.membership.messages import MemberState
 
 

@@ -10,7 +10,7 @@ from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.lab.sim.protocols.process import Alarm
 from meshmoe.lab.sim.protocols.world import Node
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.values import Plan
 from meshmoe.mesh.membership.events import (
     Send,
 )

@@ -27,7 +27,7 @@ from meshmoe.lab.sim.protocols.weights.planner import PlannerPart
 from meshmoe.lab.sim.protocols.weights.world import WeightsNode, WeightsWorld
 from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.custody.budget import CustodyInputs
-from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
+from meshmoe.mesh.gossip.values import Demand, Load, NodeInfo, Plan
 from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
 from meshmoe.mesh.placement.observer import MeshObserver

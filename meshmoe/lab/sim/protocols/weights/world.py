@@ -19,7 +19,7 @@ from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.custody.records import decode_state, next_generation
 from meshmoe.mesh.custody.rule import CustodyRule, NodeRun
-from meshmoe.mesh.gossip.messages import HoldingsNews, Load, NodeInfo
+from meshmoe.mesh.gossip.values import HoldingsNews, Load, NodeInfo
 from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.mesh.membership.events import Received
 from meshmoe.mesh.placement.cost.inputs import Link, OwnUse
