@@ -163,7 +163,8 @@ class UnitServer:
                 readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(experts))
                 chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, readers)
                 with trio.fail_after(_SEND_TIMEOUT_S):
-                    self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)
+                    sent_bytes = await self._messenger.send(peer, Lane.BULK, chunk, piece)
+                self.sent_bytes += sent_bytes  # Other pieces may have been counted during the wait.
         except CheckpointError as error:  # deleted or damaged since it was looked up
             level = logging.DEBUG if isinstance(error, NotArrivedError) else logging.WARNING
             logger.log(level, "cannot serve %s to %s: %s", unit, peer, error)

@@ -8,6 +8,7 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -32,6 +33,25 @@ def checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(forwarding, "WAIT_S", 50.0)
     monkeypatch.setattr(transfer, "WAIT_S", 50.0)
     return Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path / "model"))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A virtual clock, on which a piece takes 10 ms. It would not wait for threads, so their work is done inline."""
+
+    async def run_sync(function, *arguments, **_):
+        await trio.lowlevel.checkpoint()
+        return function(*arguments)
+
+    async def send_slowly(messenger, peer, lane, message, *payload):
+        if payload:
+            await trio.sleep(0.01)
+        return await send(messenger, peer, lane, message, *payload)
+
+    send = Messenger.send
+    monkeypatch.setattr(Messenger, "send", send_slowly)
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
+    return MockClock(autojump_threshold=0)
 
 
 async def fetch_together(checkpoint, directory, stores, *, are_readers_linked=True):
@@ -76,6 +96,10 @@ async def test_the_source_sends_a_trunk_about_once_to_four_readers(checkpoint, t
 @trio_test
 async def test_readers_that_cannot_reach_each_other_use_the_source(checkpoint, tmp_path):
     assert await fetch_together(checkpoint, tmp_path, dict.fromkeys("ab", PartialStore), are_readers_linked=False) > 1.5
+
+
+def test_pieces_that_are_sent_concurrently_are_all_counted(checkpoint, tmp_path, clock):
+    assert trio.run(fetch_together, checkpoint, tmp_path, {"a": PartialStore}, clock=clock) >= 1
 
 
 class BadDisk(PartialStore):
