@@ -23,6 +23,9 @@ TRUNK = UnitName("trunk")
 WAIT_S = 3.0
 """The longest that a reader waits for a piece from another one."""
 
+_STALLED_S = 6.0
+"""A node that has received nothing for this long makes no reader wait. Paced pieces are at most half as far apart."""
+
 _SLOWER_MAX = 2.0
 """Another reader may take this many times as long for a piece as the source has."""
 
@@ -81,11 +84,13 @@ class ArrivingTrunks:
     def __init__(self) -> None:
         self._stores: dict[str | None, PartialStore] = {}
         self._grown = trio.lowlevel.ParkingLot()
+        self._grown_s = -math.inf
 
     @contextmanager
     def receiving(self, store: PartialStore) -> Iterator[None]:
         """Offer a store's partial trunk during the block, which calls `tell` whenever that has grown."""
         self._stores[store.model_digest] = store
+        self.tell()
         try:
             yield
         finally:
@@ -94,6 +99,7 @@ class ArrivingTrunks:
 
     def tell(self) -> None:
         """Wake the calls of `read`."""
+        self._grown_s = trio.current_time()
         self._grown.unpark_all()
 
     def store_of(self, model: str | None) -> PartialStore | None:
@@ -103,7 +109,9 @@ class ArrivingTrunks:
     async def read(self, store: PartialStore, offset_bytes: int, length_bytes: int) -> memoryview:
         """Wait until a range of a trunk has arrived, and read it unverified. Raises `CheckpointError`."""
         end_bytes = min(offset_bytes + length_bytes, store.unit_bytes(TRUNK))
-        with trio.move_on_after(WAIT_S):
+        # Readers that have lost their source ask each other, and would all wait in every round:
+        # test_readers_whose_source_is_gone_give_up_in_time.
+        with trio.move_on_at(min(trio.current_time() + WAIT_S, self._grown_s + _STALLED_S)):
             while store.model_digest in self._stores and store.received_bytes(TRUNK) < end_bytes:
                 await self._grown.park()
         if store.received_bytes(TRUNK) < end_bytes:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import batched, count
+from itertools import batched
 from typing import BinaryIO, NamedTuple
 
 import trio
@@ -271,14 +271,21 @@ class UnitClient:
             PeerError: No peer supplied the unit with the right digest.
             CapacityError: The disk is full.
         """
-        attempts = count()
+        may_follow = unit == TRUNK
 
         async def fetch_from(peer: NodeId) -> None:
-            """Take forwarded pieces only at first, because their sender may be why that attempt has failed."""
-            await self._fetch_into(store, unit, peer, may_follow=unit == TRUNK and not next(attempts))
+            nonlocal may_follow
+            try:
+                await self._fetch_into(store, unit, peer, may_follow=may_follow)
+            except WireError:
+                may_follow = False  # A wrong digest may be due to forwarded pieces.
+                raise
 
-        with self._arriving.receiving(store):
-            await from_any_peer(unit, peers, fetch_from, outage_s)
+        try:
+            with self._arriving.receiving(store):
+                await from_any_peer(unit, peers, fetch_from, outage_s)
+        finally:
+            store.pause(unit)  # Not between attempts, because resuming hashes all that has arrived.
 
     async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId, *, may_follow: bool) -> None:
         begin_bytes = await trio.to_thread.run_sync(store.begin, unit)
@@ -290,7 +297,6 @@ class UnitClient:
             await trio.to_thread.run_sync(store.finish, unit)
         finally:
             del self.transfers[unit]
-            store.pause(unit)
 
     async def _receive(self, transfer: Transfer, append: Callable[[int, Frame], object], *, may_follow: bool) -> None:
         """Fetch the rest of a unit. ``append`` receives each offset and piece in order, on a thread."""

@@ -2,6 +2,7 @@
 
 import math
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import permutations
 
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
+from meshmoe.core.errors import PeerError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
@@ -23,6 +25,7 @@ from tests.transport.memory import MemoryHub
 from tests.transport.support import trio_test
 
 PIECE = 2048
+OUTAGE_S = 20.0
 
 
 @pytest.fixture
@@ -54,8 +57,11 @@ def clock(monkeypatch):
     return MockClock(autojump_threshold=0)
 
 
-async def fetch_together(checkpoint, directory, stores, *, are_readers_linked=True):
-    """Fill each named kind of store from one source, and return how many copies of the trunk that has sent."""
+async def fetch_together(checkpoint, directory, stores, *, are_readers_linked=True, absent_s=0.0):
+    """Fill each named kind of store from one source, and return how many copies of the trunk that has sent.
+
+    The source is unreachable for the first ``absent_s``. With such an outage, the readers also try each other.
+    """
     manifest = checkpoint.manifest()
     hub = MemoryHub()
     async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
@@ -70,14 +76,22 @@ async def fetch_together(checkpoint, directory, stores, *, are_readers_linked=Tr
         for messenger in messengers.values():
             nursery.start_soon(messenger.run)
 
+        async def reconnect(name):
+            await trio.sleep(absent_s)
+            transports[name].connect("source", transports["source"].endpoints)
+
         async def fetch(name, kind):
+            if absent_s:
+                transports[name].disconnect("source")
+                nursery.start_soon(reconnect, name)
             arriving = ArrivingTrunks()
             store = kind(directory / name, manifest)
             server = UnitServer(messengers[name], None, arriving=arriving)
             server.offer(manifest.model_digest, store)
             nursery.start_soon(server.run)
             client = UnitClient(messengers[name], CallTable(), lambda *_: None, manifest.model_digest, None, arriving)
-            await client.fetch(store, TRUNK, lambda: ["source"])
+            others = [other for other in stores if absent_s and other != name]
+            await client.fetch(store, TRUNK, lambda: ["source", *others], outage_s=OUTAGE_S)
 
         async with trio.open_nursery() as readers:
             for name, kind in stores.items():
@@ -100,6 +114,19 @@ async def test_readers_that_cannot_reach_each_other_use_the_source(checkpoint, t
 
 def test_pieces_that_are_sent_concurrently_are_all_counted(checkpoint, tmp_path, clock):
     assert trio.run(fetch_together, checkpoint, tmp_path, {"a": PartialStore}, clock=clock) >= 1
+
+
+def test_readers_whose_source_is_gone_give_up_in_time(checkpoint, tmp_path, clock):
+    fetch = partial(fetch_together, checkpoint, tmp_path, dict.fromkeys("abc", PartialStore), absent_s=math.inf)
+    with pytest.raises(ExceptionGroup) as raised:
+        trio.run(fetch, clock=clock)
+    assert raised.group_contains(PeerError, match="could not be fetched")
+    assert OUTAGE_S < clock.current_time() < 2 * OUTAGE_S
+
+
+def test_readers_form_a_chain_after_an_outage_of_their_source(checkpoint, tmp_path, clock):
+    fetch = partial(fetch_together, checkpoint, tmp_path, dict.fromkeys("abcd", PartialStore), absent_s=10.2)
+    assert trio.run(fetch, clock=clock) < 1.5
 
 
 class BadDisk(PartialStore):

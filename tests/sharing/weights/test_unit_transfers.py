@@ -9,6 +9,7 @@ from meshmoe.core.errors import CheckpointError, PeerError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.store.checks import UnitHash
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers import transfer
@@ -94,6 +95,23 @@ async def test_a_peer_that_dies_in_the_middle_is_replaced_and_nothing_is_fetched
     assert content(store) == checkpoint.read_unit(TRUNK, 0, total)
     assert min(second.offsets) >= (10 - transfer.CREDIT) * PIECE, "it goes on where the first one ended"
     assert sorted(second.offsets) == list(range(min(second.offsets), total, PIECE))
+
+
+@trio_test
+async def test_a_change_of_peer_does_not_hash_the_received_bytes_again(checkpoint, store, monkeypatch):
+    def lacking(*_):
+        raise CheckpointError("deleted")
+
+    def counting_update(state, chunk):
+        sizes.append(len(chunk))
+        update(state, chunk)
+
+    sizes = []
+    update = UnitHash.update
+    monkeypatch.setattr(UnitHash, "update", counting_update)
+    async with client_of(b=Disk(checkpoint, 10, lacking), c=Disk(checkpoint)) as client:
+        await client.fetch(store, TRUNK, lambda: (B, C))
+    assert sum(sizes) == checkpoint.unit_bytes(TRUNK)
 
 
 @trio_test
