@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 
 import numpy as np
 import trio
@@ -29,7 +30,6 @@ from meshmoe.mesh.placement.events import (
     Follow,
     MessageReceived,
     PeerRestarting,
-    PlannerEffect,
     PlannerEvent,
     PublishPlan,
     Wake,
@@ -53,6 +53,7 @@ from meshmoe.status.weights import MoveStatus
 from meshmoe.tasks import next_beat
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
+from meshmoe.transport.messenger import Messenger
 
 logger = logging.getLogger(__name__)
 
@@ -246,7 +247,8 @@ class PlacementDriver:
                 events.append(Wake())
             for event in events:
                 started_s = time.monotonic()
-                effects = await self._handle(event, started_s)
+                async with reminding(self._messenger, planner.searches.reminders()):
+                    effects = await self._budget.run(planner.handle, event, started_s)
                 self.longest_pass_s = max(self.longest_pass_s, time.monotonic() - started_s)
                 for effect in effects:
                     match effect:
@@ -270,22 +272,6 @@ class PlacementDriver:
                 with trio.move_on_after(max(0.0, planner.next_deadline() - time.monotonic())):
                     await self._woken.wait()
                 self._woken = trio.Event()
-
-    async def _handle(self, event: PlannerEvent, now_s: float) -> list[PlannerEffect]:
-        """Have the planner handle an event. If that is a search, keep the neighbors from starting their own."""
-        reminders = self.planner.searches.reminders()
-
-        async def remind() -> None:
-            while reminders:
-                await trio.sleep(SETTINGS.search_s_max / 4)
-                for reminder in reminders:
-                    self._messenger.try_post(reminder.peer, Lane.CONTROL, reminder.message)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(remind)
-            effects = await self._budget.run(self.planner.handle, event, now_s)
-            nursery.cancel_scope.cancel()
-        return effects
 
     async def _observe(self) -> None:
         """Collect demand from the engine and publish it to the mesh."""
@@ -342,6 +328,22 @@ class PlacementDriver:
                 cost_s=moved_bytes / rate,
             )
         )
+
+
+@asynccontextmanager
+async def reminding(messenger: Messenger, reminders: Sequence[Send]) -> AsyncIterator[None]:
+    """Keep the neighbors from starting a search of their own, for as long as this node's takes in the block."""
+
+    async def remind() -> None:
+        while reminders:
+            await trio.sleep(SETTINGS.search_s_max / 4)
+            for reminder in reminders:
+                messenger.try_post(reminder.peer, Lane.CONTROL, reminder.message)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(remind)
+        yield
+        nursery.cancel_scope.cancel()
 
 
 def _read(report: PlanReport) -> tuple[dict[NodeId, float | None], Contributions | None]:
