@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.messages import Endpoints
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.mesh.availability import Availability, HubAccess, OwnState, SwitchOff
-from meshmoe.mesh.gossip.messages import Endpoints
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.values import NodeInfo
