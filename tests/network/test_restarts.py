@@ -56,6 +56,7 @@ async def until_quiet(mesh):
     await until(lambda: not any(node.network.restarts.is_waiting for node in mesh.nodes))
     await mesh.settle()
     await until(lambda: all(node.worker.placement.planner.quiet for node in mesh.nodes))
+    await until(lambda: not any(node.worker.custody.machine.to_take_over for node in mesh.nodes))
     await mesh.settle()
 
 

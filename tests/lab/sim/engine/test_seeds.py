@@ -14,8 +14,7 @@ from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
 from meshmoe.lab.sim import InvariantError
-from meshmoe.lab.sim.engine.faults import Focus
-from meshmoe.lab.sim.engine.seed import _Run, run_seed
+from meshmoe.lab.sim.engine.seed import run_seed
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
 
@@ -48,8 +47,10 @@ def test_a_node_that_exceeds_its_memory_fails_a_seed(owner, name, fault, problem
 def test_a_leak_fails_its_seed_and_the_command_says_how_to_replay_it(monkeypatch):
     monkeypatch.setattr(RemoteSequences, "release", lambda *_: None)
     monkeypatch.setattr(RemoteSequences, "expire", lambda *_: None)
-    seed = next(seed for seed in range(100) if _Run(seed, None)._focus is Focus.DRAFTS)  # It has a pipeline.
-    result = CliRunner().invoke(cli, ["sim", "--engine", "--seed", str(seed)])
+    for seed in range(10):  # Not every seed lets a peer compute layers.
+        result = CliRunner().invoke(cli, ["sim", "--engine", "--seed", str(seed)])
+        if result.exit_code:
+            break
     assert result.exit_code == 1
     assert "with no request running" in result.output
     assert f"replay: meshmoe sim --engine --seed {seed} --verbose" in result.output
