@@ -17,9 +17,9 @@ Perfetto opens that file. With the model of docs/benchmarks.md, it shows what ke
 - The cut follows the cores' latest speeds, which keep changing on a shared host. Prompts then run on an uneven cut.
 - A group waits whenever either member lacks its core, which the leader did for 9% to 27% of the time.
 
-Six layers of Gemma 4 (``python -m tests.replicas.models gemma-4 DIR 6``, without its other two files) have only one run
-per row, on the same EPYC. In the order of `ROWS`, the pipeline reached 76%, 46%, 93%, 92% and 79% of the limit, and the
-group 60%, 70%, 129%, 128% and 88%. A second prefill of 2,048 reached 83% and 70%.
+Six layers of Gemma 4 (``python -m tests.replicas.models gemma-4 DIR 6``, without its other two files) have only two
+runs, on the Xeon at ``ecd49fe5``. In the order of `ROWS`, the pipeline reached 78-97%, 82-97%, 89-106%, 59-70% and
+58-63% of the limit, and the group 64-73%, 77-79%, 136-157%, 84-110% and 70-82%.
 """
 
 import argparse
