@@ -52,11 +52,17 @@ async def stop_for_restart(mesh, nursery, node):
     await until(lambda: all(task.name != node.settings.node for task in nursery.child_tasks))
 
 
+def keeps_only_its_own(custody):
+    """Return whether a node has handed on and dropped all that an earlier plan has left it."""
+    context = custody.machine.context
+    return custody.machine.resident <= custody.wanted | context.plan.of(context.me)
+
+
 async def until_quiet(mesh):
     await until(lambda: not any(node.network.restarts.is_waiting for node in mesh.nodes))
     await mesh.settle()
     await until(lambda: all(node.worker.placement.planner.quiet for node in mesh.nodes))
-    await until(lambda: not any(node.worker.custody.machine.to_take_over for node in mesh.nodes))
+    await until(lambda: all(keeps_only_its_own(node.worker.custody) for node in mesh.nodes))
     await mesh.settle()
 
 
