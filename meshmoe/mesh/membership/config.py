@@ -35,7 +35,8 @@ class MembershipConfig:
             ``probe_window_s / probe_retry_s`` attempts. SWIM sends one and memberlist adds a TCP ping, whose
             retransmissions do the same job. With a loss rate ``p`` each way all attempts fail with probability
             ``(1 - (1-p)**2) ** attempts``: at 50 % loss 10 % with 8 attempts where one attempt fails in 75 %. A lower
-            value costs nothing while peers answer, since answers end the retries.
+            value costs nothing while peers answer, since answers end the retries. A member whose connection stands gets
+            only one attempt per window.
         busy_s_max: How long a member may send nothing at all while its connection stands. The transport's pings are
             answered by a thread that no work delays, so such a member is only busy. A higher value tolerates a longer
             overload, and notices later that a node's event loop hangs.
