@@ -32,13 +32,18 @@ from meshmoe.client.transport import async_socket_transport
 from meshmoe.core.config import Capacity
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.token import parse_peer
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
-from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node.node import Node
 from meshmoe.node.worker import Worker
 from meshmoe.state.settings import NodeSettings
 
-_SHAPE = BenchShape(hidden=128, layers=4, experts=16, top_k=4, expert_width=128)
+_SIZES = {
+    "hidden_size": 128,
+    "num_hidden_layers": 4,
+    "num_experts": 16,
+    "num_experts_per_tok": 4,
+    "moe_intermediate_size": 128,
+}
 SHARE = 0.6
 """The share of the model's experts that each of the two nodes can hold."""
 
@@ -162,7 +167,7 @@ async def watch_journeys(directory: Path) -> dict[Journey, list[str]]:
     Returns:
         The files that each journey passes through, in order of first use.
     """
-    model = make_bench_checkpoint(directory / "model", _SHAPE, tokenizer_from=bundled_model_dir())
+    model = make_tiny_checkpoint("qwen3_moe", directory / "model", changes=_SIZES)
     watch = _Watch()
     with watch.installed(), trio.fail_after(_TIMEOUT_S):
         async with (

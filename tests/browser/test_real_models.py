@@ -15,7 +15,6 @@ from playwright.sync_api import expect
 from meshmoe.core.token import PREFIX
 from meshmoe.core.units import parse_memory_size
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.lab.models.tiny_irregular import IRREGULAR
 from tests.browser.support import answered, card, limit
 from tests.docs.machine import WAIT_S_MAX, Machine
 from tests.library.hub.hub_support import open_hub
@@ -26,12 +25,12 @@ NAME = "Org/Tiny"
 
 
 @pytest.fixture
-def laptop(monkeypatch):
+def laptop():
     """A ``machine`` without models, and a ``hub`` that has `NAME`. A further machine needs ``environment``."""
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # short, because it gets a socket
-        monkeypatch.setitem(IRREGULAR, "qwen3_moe", {"moe_intermediate_size": 512})  # large enough to be packed
-        hub = stack.enter_context(open_hub(make_tiny_checkpoint("qwen3_moe", root / "tiny", irregular=True), NAME))
+        sizes = {"moe_intermediate_size": 512}  # large enough to be packed
+        hub = stack.enter_context(open_hub(make_tiny_checkpoint("qwen3_moe", root / "tiny", changes=sizes), NAME))
         environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)

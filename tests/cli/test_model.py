@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from meshmoe.lab.models.packers import gptq, pack_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from tests.model.formats.packers import gptq, pack_checkpoint
 
 
 def test_info_counts_machines(invoke: Callable[..., Result]) -> None:

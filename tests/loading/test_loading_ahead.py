@@ -13,11 +13,11 @@ import trio
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine import engine, loaded_model
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.loading.loading_ahead import ExpertsAhead
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.native.packed_files import PackedFiles
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 

@@ -197,7 +197,7 @@ def test_families_without_the_seam_are_turned_away(tmp_path):
 
 
 def test_one_expert_in_a_layer(tmp_path):
-    from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
+    from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
     shape = BenchShape(64, 2, 4, 2, 16, experts=1, top_k=1, expert_width=32, vocab=288, dtype=torch.float32)
     checkpoint = Checkpoint.open(make_bench_checkpoint(tmp_path, shape))

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
+from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
 SMALL = BenchShape(hidden=512, layers=6, heads=8, kv_heads=4, experts=32, top_k=4, expert_width=512, vocab=4096)
 """About 300 MB."""

@@ -8,7 +8,6 @@ import torch
 from safetensors.torch import load_file
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.models import packers
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert_matrices
@@ -18,6 +17,7 @@ from meshmoe.model.slices import count_slices, cut_of
 from meshmoe.model.store.manifest import check_layout, decode_manifest
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.matrix import GGUF_BLOCKS, Scheme, dequantize
+from tests.model.formats import packers
 from tests.model.formats.quantization_kinds import GPTQ, KINDS
 from tests.model.gguf.gguf_support import write_gguf
 from tests.variants import slow_except

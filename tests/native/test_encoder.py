@@ -9,7 +9,6 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.native.encoder import gpu as gpu_module
 from meshmoe.native.encoder import stack as stack_module
 from meshmoe.native.encoder.description import Ungated
@@ -18,6 +17,7 @@ from meshmoe.native.encoder.operations import activated, ordered_sum, unit_vecto
 from meshmoe.native.encoder.stack import EncoderStack
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import pack, plain_matrix
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.native.encoders import ENCODERS, GivenGpu, encode
 
 GEMMA = "Gemma with clamps and a window"

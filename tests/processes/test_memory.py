@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
+from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from tests.processes.conftest import TOKENS
 from tests.processes.failover import PROMPTS, start, stream_all
 from tests.processes.memory_limit import HOG, WITH_FREE_HEAP, choose_first, deny_memory, memory_group

@@ -8,7 +8,7 @@ import sys
 
 from meshmoe.cli.main import main
 from meshmoe.engine import loaded_model
-from meshmoe.lab.emulation.gpu import EmulatedGpu
+from tests.emulated_gpu.device import EmulatedGpu
 
 
 def run():

@@ -1,1 +1,1 @@
-"""Stand-ins for tests and benchmarks: an emulated GPU, wires between namespaces, and fixed plans or drafts."""
+"""Stand-ins for benchmarks and chaos runs: wires between namespaces, smaller GPUs, and fixed plans or drafts."""

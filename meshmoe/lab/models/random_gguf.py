@@ -32,7 +32,7 @@ from meshmoe.model.gguf.files import GGML_TYPES
 
 _GAIN = 0.6
 _ROUTER_GAIN = 3.0
-"""The same values as in `meshmoe.lab.models.random_checkpoint`."""
+"""The same values as in `meshmoe.lab.models.tiny`."""
 
 _ALIGNMENT = 32
 

@@ -18,7 +18,6 @@ from meshmoe.lab.models.tiny_configs import TINY_FAMILIES as TINY_FAMILIES
 from meshmoe.lab.models.tiny_configs import TINY_VARIANTS as TINY_VARIANTS
 from meshmoe.lab.models.tiny_configs import TINY_VOCAB as TINY_VOCAB
 from meshmoe.lab.models.tiny_configs import tiny_config as tiny_config
-from meshmoe.lab.models.tiny_irregular import IRREGULAR
 from meshmoe.model.architecture import quiet_transformers, text_model
 from meshmoe.model.building import BUILD_LOCK
 
@@ -40,7 +39,7 @@ def make_tiny_checkpoint(
     dtype: torch.dtype = torch.float32,
     max_shard_bytes: int | None = None,
     *,
-    irregular: bool = False,
+    changes: dict[str, Any] | None = None,
 ) -> Path:
     """Write a random model as a ``save_pretrained`` directory, with a byte-level tokenizer.
 
@@ -50,7 +49,7 @@ def make_tiny_checkpoint(
         seed: Seed for the weights. The same seed gives the same files.
         dtype: The dtype of the weights.
         max_shard_bytes: Split the weights into shards of at most this size; None for a single file.
-        irregular: Whether to apply the family's entry in `meshmoe.lab.models.tiny_irregular.IRREGULAR`.
+        changes: Settings that replace those of the family's configuration.
 
     Returns:
         `directory`.
@@ -58,7 +57,7 @@ def make_tiny_checkpoint(
     directory.mkdir(parents=True, exist_ok=True)
     with BUILD_LOCK, quiet_transformers(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        whole = tiny_config(family, IRREGULAR.get(family)) if irregular else tiny_config(family)
+        whole = tiny_config(family, changes) if changes else tiny_config(family)
         model_class, config = text_model(whole, family)
         model = model_class._from_config(config, dtype=dtype).eval()
         randomize(model, seed)

@@ -21,12 +21,12 @@ from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import ARITHMETIC, load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny
 from meshmoe.model.architecture import text_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.network.compatibility import arithmetic_of
 from tests.changed_models import make
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.dense_support import TOKENS, greedy
 from tests.engine.backends.gpu.gpu_outputs import outputs
 from tests.engine.backends.variant_support import PROMPT, generated

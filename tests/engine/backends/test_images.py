@@ -14,10 +14,10 @@ import trio
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device
 from meshmoe.node.serving.vision import VisionService
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.encoders.vision.mmproj_support import FIXTURES, write_glm_mmproj
 from tests.engine.support import pool_of
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf

@@ -12,11 +12,11 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.transformers import model as model_module
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.models import packers
 from meshmoe.lab.models import tiny as tiny_models
 from meshmoe.lab.models.tiny import make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
+from tests.model.formats import packers
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf
 from tests.variants import slow_except
 

@@ -14,9 +14,9 @@ from meshmoe.engine.backends.batch import Batch
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.sampling import scoring
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.sim.engine import seed as simulated
 from meshmoe.lab.sim.engine.models import KINDS, load_kind
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.scheduler.virtual_mesh import mesh_runner, tokens
 from tests.engine.support import complete, edge, pool_of, request, with_engine

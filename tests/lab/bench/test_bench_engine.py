@@ -11,10 +11,9 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, measure_calls
+from meshmoe.lab.bench.cpu.calls import _two_nodes, measure_calls
 from meshmoe.lab.bench.cpu.decode import token_bytes
 from meshmoe.lab.bench.kernels import KernelTrial, _parts, decode_rate, parse_row
-from meshmoe.lab.models.random_checkpoint import make_bench_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 
@@ -63,7 +62,7 @@ def test_the_caller_goes_on_lacking_experts_where_it_would_rather_page_them(tmp_
         return then, float((then != today).any())
 
     async def settled_plan():
-        async with _two_nodes(tmp_path, make_bench_checkpoint(tmp_path / "model", _SHAPE)) as caller:
+        async with _two_nodes(tmp_path) as caller:
             planner = caller.worker.placement.planner
             with trio.fail_after(120):
                 while not planner.quiet:

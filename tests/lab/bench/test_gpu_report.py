@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -22,7 +23,7 @@ from meshmoe.model.bundled import bundled_model_dir
 EMULATED = """
 import sys
 if "meshmoe.cli.main" in sys.orig_argv:
-    from meshmoe.lab.emulation.gpu import EmulatedGpu
+    from tests.emulated_gpu.device import EmulatedGpu
     from meshmoe.native import cuda
     cuda.open_gpus = lambda number=None: [EmulatedGpu(2 << 30)]
 """
@@ -102,7 +103,8 @@ def emulated_gpu(tmp_path, monkeypatch):
     if shutil.which("g++") is None:
         pytest.skip("the emulated GPU needs g++")
     (tmp_path / "sitecustomize.py").write_text(EMULATED)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")]))
+    paths = str(tmp_path), str(Path(__file__).parents[3]), os.environ.get("PYTHONPATH", "")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(paths))
 
 
 @pytest.mark.slow

@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.gpu.offload import _fitted
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.planning.responses import load_exchanges
+from tests.emulated_gpu.device import EmulatedGpu
 
 
 def _run(tmp_path, monkeypatch, *flags):

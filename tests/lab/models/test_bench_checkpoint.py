@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from meshmoe.lab.models import random_checkpoint
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
+from tests.lab.models import random_checkpoint
+from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
 TINY = BenchShape(
     hidden=64, layers=3, heads=4, kv_heads=2, head_dim=16, experts=4, top_k=2, expert_width=32, vocab=288, tied=False

@@ -1,7 +1,7 @@
 """The kinds of quantized safetensors checkpoints."""
 
-from meshmoe.lab.models import packers
 from meshmoe.native.matrix import Scheme
+from tests.model.formats import packers
 
 COMPRESSED = {"quant_method": "compressed-tensors"}
 GPTQ = {"quant_method": "gptq", "bits": 4}

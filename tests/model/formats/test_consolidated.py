@@ -9,12 +9,12 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForImageTextToText
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.lab.models import packers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import is_unfinished
 from tests.engine.backends.multimodal_models import SIGHT, WHOLES, saved
 from tests.engine.backends.variant_support import generated
 from tests.library.hub.hub_support import fetch, open_hub
+from tests.model.formats import packers
 
 INDEX = "consolidated.safetensors.index.json"
 SHARD = "consolidated-00001-of-00001.safetensors"

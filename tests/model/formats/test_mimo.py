@@ -8,12 +8,13 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.lab.models import packers, tiny
+from meshmoe.lab.models import tiny
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native.matrix import dequantize
 from tests.engine.backends.dense_support import TOKENS
 from tests.engine.backends.variant_support import PROMPT, generated
+from tests.model.formats import packers
 
 SIZES = {
     "vocab_size": 288,

@@ -14,11 +14,11 @@ from safetensors.torch import load_file, save_file
 
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.models import packers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native.matrix import dequantize
 from tests.engine.support import complete, pool_of
+from tests.model.formats import packers
 
 MATRICES = {"w1": "gate_proj", "w3": "up_proj", "w2": "down_proj"}
 

@@ -11,13 +11,13 @@ from safetensors.torch import load_file, save_file
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.models import packers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert, load_expert_matrices
 from meshmoe.model.formats.quantization import Quantization, count_weights
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native.matrix import dequantize
+from tests.model.formats import packers
 from tests.model.formats.quantization_kinds import COMPRESSED, KINDS
 from tests.variants import slow_except
 

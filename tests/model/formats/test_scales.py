@@ -16,13 +16,13 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.encoders.vision.mmproj import Mmproj
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.models import packers
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
 from meshmoe.native.matrix import dequantize
 from tests.engine.support import complete, pool_of
+from tests.model.formats import packers
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.mtp_layers import make_with_mtp
 from tests.model.mtp_support import as_received, drafted

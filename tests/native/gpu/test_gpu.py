@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.native.cuda import translate
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_sources import GENERAL, PLAIN, QUANTIZED, source_of
 from meshmoe.native.library import Kind
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.native.gpu.gpu_products import ROWS, check_products
 from tests.native.schemes import SCHEMES
 from tests.variants import slow_except

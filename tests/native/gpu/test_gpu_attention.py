@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.native.library import Kind
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.native.gpu.gpu_attention import has_the_librarys_bits
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")]

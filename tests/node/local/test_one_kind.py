@@ -11,10 +11,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.engine import loaded_model
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.files.ollama import ollama_models
 from meshmoe.native.gpu import RESERVE_BYTES_MIN
 from meshmoe.state.paths import KV_FILES
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
 from tests.node.local.serving_support import expected_tokens, loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of

@@ -9,10 +9,10 @@ from meshmoe.api.http.server import serve_api
 from meshmoe.client.answer import NO_TLS
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.lab.models.tiny import ALL_FAMILIES, make_tiny_checkpoint, tiny_config
-from meshmoe.lab.models.tiny_irregular import IRREGULAR
 from meshmoe.native.library import Mixer
 from meshmoe.node.measure import calibration
 from tests.families import sample_ids, stock_model
+from tests.node.serving.irregular import IRREGULAR
 from tests.node.support import READY_TIMEOUT_S, open_test_mesh
 
 PROMPT = sample_ids(1, 36)[0].tolist()
@@ -28,7 +28,7 @@ def test_no_family_is_left_out():
 @pytest.mark.slow_after(1)
 def test_a_node_serves_what_transformers_computes(family, tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "MOMENTS", 1)
-    directory = make_tiny_checkpoint(family, tmp_path / "model", irregular=True)
+    directory = make_tiny_checkpoint(family, tmp_path / "model", changes=IRREGULAR.get(family))
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh, trio.open_nursery() as nursery:

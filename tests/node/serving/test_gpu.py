@@ -21,10 +21,10 @@ from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler import step_plan
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.support import pool_of
 from tests.node.support import GREEDY, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines

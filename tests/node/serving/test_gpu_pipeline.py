@@ -10,8 +10,8 @@ import trio
 from meshmoe.core.messages import LayerRange
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.mesh.placement import view
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.node.speeds import FixedLinks
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.sharing.remote.kv.support import long_model, until

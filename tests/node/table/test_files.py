@@ -16,11 +16,11 @@ from PIL import Image
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.system import system
 from meshmoe.engine.encoder_gpus import EncoderGpus
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.mesh.custody.events import Intake
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.transport.messages import UnitRequest
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.node.local.serving_support import until

@@ -22,9 +22,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.system.base import System
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.models import packers
 from meshmoe.lab.models import tiny as tiny_models
-from meshmoe.lab.models.packers import gptq, pack_checkpoint
 from meshmoe.mesh.custody.events import Damaged, Intake, IntakeEnded, Synced
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.durability import Unsynced
@@ -36,6 +34,8 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.packed_format import arrays_of
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
+from tests.model.formats import packers
+from tests.model.formats.packers import gptq, pack_checkpoint
 from tests.model.store.stores import as_format_2, fill, map_small_experts, small_gguf
 from tests.sharing.weights.faulty_disk import FaultyDisk
 

@@ -4,11 +4,11 @@ import subprocess
 from ctypes import PyDLL, byref, c_char, c_size_t, c_uint64, c_void_p, cast, memmove
 from pathlib import Path
 
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.matrices import with_matrices
 from meshmoe.native.vulkan.translator import memory, spirv
+from tests.emulated_gpu.device import EmulatedGpu
 
 
 def build(directory):

@@ -17,6 +17,7 @@ from unittest import mock
 
 import msgspec
 import numpy as np
+import torch
 import trio
 import zmq
 
@@ -31,7 +32,7 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.lab.bench.output import Progress
 from meshmoe.lab.emulation.fixed_plan import Follower
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.native.library import WorkspaceTable
 from meshmoe.node.node import Node
 from meshmoe.sharing.drivers import placement as placement_driver
@@ -40,15 +41,24 @@ from meshmoe.state.settings import NodeSettings
 HIDDEN = 4096
 """In bfloat16 a row is 8 KiB."""
 
-_SHAPE = BenchShape(
-    hidden=HIDDEN, layers=2, heads=2, kv_heads=1, head_dim=64, experts=4, top_k=1, expert_width=16, vocab=288
-)
+_LAYERS = 2
+_EXPERTS = 4
+_SIZES = {
+    "hidden_size": HIDDEN,
+    "num_hidden_layers": _LAYERS,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 64,
+    "num_experts": _EXPERTS,
+    "num_experts_per_tok": 1,
+    "moe_intermediate_size": 16,
+}
 _START_S = 60.0
 _CALM_LOOKS = 3
 _SPAWN = multiprocessing.get_context("spawn")
 _ASKER = NodeId("asker")
 _ECHO = NodeId("echo")
-_PIPELINE = (LayerRange(_ECHO, 0, _SHAPE.layers),)
+_PIPELINE = (LayerRange(_ECHO, 0, _LAYERS),)
 _PAYLOAD = b"x" * (2 * HIDDEN)
 
 
@@ -85,9 +95,8 @@ async def _measure(rounds: int, turns: int, progress: Progress) -> CallFigure:
         found.setdefault(kind, []).append(1e6 * median(took_s[len(took_s) // 10 :]))
 
     with tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True) as directory:
-        model = make_bench_checkpoint(Path(directory) / "model", _SHAPE)
         progress("starting two nodes")
-        async with _two_nodes(Path(directory), model) as caller:
+        async with _two_nodes(Path(directory)) as caller:
             for turn in range(turns):
                 progress(f"turn {turn + 1} of {turns}")
                 note("raw", await trio.to_thread.run_sync(_raw_rounds, rounds))
@@ -130,12 +139,13 @@ def _run_holder(pipe: Connection, directory: Path, model: Path) -> None:
 
 
 @asynccontextmanager
-async def _two_nodes(directory: Path, model: Path) -> AsyncIterator[Node]:
+async def _two_nodes(directory: Path) -> AsyncIterator[Node]:
     """A node in this process that lacks experts, and one in another process that has them.
 
     This node's plan is fixed, because a planner may find it faster to page the experts than to call them.
     """
-    held = np.zeros((_SHAPE.layers, _SHAPE.experts), bool)
+    model = make_tiny_checkpoint("qwen3_moe", directory / "model", dtype=torch.bfloat16, changes=_SIZES)
+    held = np.zeros((_LAYERS, _EXPERTS), bool)
     held[-1, -1] = True
     here, there = _SPAWN.Pipe()
     process = _SPAWN.Process(target=_run_holder, args=(there, directory, model), daemon=True)

@@ -32,7 +32,6 @@ from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, _Alone, differences, equal_shares, outputs
 from meshmoe.lab.bench.kernels import PARTS, KernelTrial, measure_kernels
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -40,6 +39,7 @@ from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuMemory
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.batches import IDS
 from tests.engine.support import Scattered, complete, pool_of

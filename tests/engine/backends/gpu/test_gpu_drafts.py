@@ -17,10 +17,10 @@ from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu
 from meshmoe.lab.bench.kernels import KernelTrial, measure_kernels, parse_row
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import SamplingTable
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_drafts import (
     FAMILIES,
     Drafting,

@@ -16,12 +16,12 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, model_differences
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.changed_models import make
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
 from tests.engine.batches import IDS, Bench, NoJob, digests_of

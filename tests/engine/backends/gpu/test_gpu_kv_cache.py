@@ -14,11 +14,11 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
 from meshmoe.state.offers import with_kv_limit
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.batches import NoJob
 from tests.engine.support import pool_of
 

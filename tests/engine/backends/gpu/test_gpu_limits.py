@@ -8,8 +8,8 @@ import torch
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.lab.bench.gpu.measure import equal_shares
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.backends.gpu.gpu_outputs import different, outputs, small_model
 from tests.engine.backends.gpu.wide_models import LATENT, WIDE_LAYERS, wide_model

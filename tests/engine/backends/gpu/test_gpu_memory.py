@@ -32,8 +32,6 @@ from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
-from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.memory.division import expert_memory_bytes
 from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
@@ -44,10 +42,12 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.engine_plan import pool_for
 from meshmoe.state.offers import first_offer
 from meshmoe.state.settings import NodeSettings
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS
 from tests.engine.support import complete, pool_of
+from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
 needs_emulator = pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
 needs_linux = pytest.mark.skipif(system.name != "Linux", reason="resident memory is read from /proc")

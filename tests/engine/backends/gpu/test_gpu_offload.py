@@ -25,11 +25,11 @@ from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import EVENT_FUNCTIONS, PINNING_FUNCTIONS
 from meshmoe.native.matrix import Matrix
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_offload import (
     RestlessPolicy,
     differing_passes,

@@ -11,13 +11,13 @@ from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import gpu_probe
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import ExpertMatrices, dequantize
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_faults import flip_a_bit, start
 from tests.engine.backends.gpu.gpu_outputs import small_model
 from tests.native.schemes import SCHEMES

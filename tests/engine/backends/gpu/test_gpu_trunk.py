@@ -24,7 +24,6 @@ from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import fill, outputs
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_gguf import byte_vocabulary
 from meshmoe.library.needs import needs_of_loaded
 from meshmoe.memory.division import divide_memory, kv_bytes_reserved
@@ -35,6 +34,7 @@ from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import SELF_TEST_VARIABLE
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.packed_files import PackedFiles
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_drafts import model_with_drafter
 from tests.engine.backends.gpu.gpu_loading import loaded

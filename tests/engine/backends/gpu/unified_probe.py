@@ -17,11 +17,11 @@ from meshmoe.engine.engine import open_engine
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.runtime.job import Priority
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.vulkan.device import open_gpus
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.support import pool_of
 from tests.model.memory_probe import rss_bytes
 

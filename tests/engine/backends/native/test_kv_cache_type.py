@@ -12,10 +12,10 @@ from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, outputs
-from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny as tiny_models
 from meshmoe.lab.models.tiny import make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.batches import IDS, Bench
 from tests.engine.support import pool_of
 

@@ -24,7 +24,6 @@ from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import outputs
-from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.lab.models.tiny import TINY_FAMILIES
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import open_mtp_files
@@ -33,6 +32,7 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.packed_format import MappedFile
 from tests.engine.batches import IDS, Bench
 from tests.engine.support import complete, pool_of
+from tests.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from tests.model.mtp_layers import make_assistant
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.variants import slow_except

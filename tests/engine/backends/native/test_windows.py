@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from meshmoe.lab.emulation.gpu import EmulatedGpu
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.native.windows import compare
 
 SLOW = pytest.mark.slow

@@ -16,7 +16,7 @@ from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, SNAPSHOT_TOKENS, Prefix,
 from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.lab.emulation.gpu import EmulatedGpu
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.node.support import SEEDED
 from tests.sharing.remote.kv.prefixes import at, tail_tokens
 from tests.sharing.remote.kv.support import (

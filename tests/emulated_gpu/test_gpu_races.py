@@ -27,13 +27,13 @@ extern "C" void kernel() {
 RUN_KERNEL = """
 import sys
 from ctypes import CFUNCTYPE
-from meshmoe.lab.emulation.gpu import EmulatedGpu
+from tests.emulated_gpu.device import EmulatedGpu
 CFUNCTYPE(None)(*EmulatedGpu().kernels(["kernel"], sys.argv[1]))()
 """
 RUN_FAMILY = """
 import sys
 from meshmoe.lab.bench.gpu.measure import differences
-from meshmoe.lab.emulation.gpu import EmulatedGpu
+from tests.emulated_gpu.device import EmulatedGpu
 assert differences(sys.argv[1], EmulatedGpu()) == []
 """
 COPY = "cp_async(words + 4 * me, outside); cp_async_commit();"
