@@ -109,7 +109,7 @@ class Faults:
         """Whether a node is down or partitioned now."""
         return node in self._down_since_s or node in self._partitioned
 
-    async def run(self, plan: list[Fault], cue: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
+    async def run(self, plan: list[Fault], cue: Callable[[], Awaitable[None]]) -> None:
         """Carry out the whole plan. A fault that removes a resource first waits for ``cue``, up to `_CUE_S_MAX`."""
         async with trio.open_nursery() as nursery:
             for fault in plan:
@@ -213,13 +213,12 @@ class Faults:
             return False  # it has been restarted meanwhile
         host, _, port = status["peers"][0]["address"].rpartition(":")
         endpoints = Endpoints(host, int(port), int(port) + 1, int(port) + 2)
-        word = status["join_command"].split()[-1]
+        contact = parse_peer(status["join_command"].split()[-1])
         if fault.kind == "noise":
-            await send_noise(endpoints, fault.lasts_s, self._rng)
-        elif fault.kind == "stranger":
-            self.garbage_parcels += await send_as_stranger(word, endpoints, fault.lasts_s, self._rng)
+            await _send_noise(endpoints, fault.lasts_s, self._rng)
         else:
-            self.garbage_parcels += await send_as_member(word, endpoints, self._keys, fault.lasts_s, self._rng)
+            member_keys = None if fault.kind == "stranger" else self._keys
+            self.garbage_parcels += await _flood(contact, endpoints, member_keys, fault.lasts_s, self._rng)
         return True
 
     def write_links(self) -> None:
@@ -258,9 +257,8 @@ def _limit_files(node: LocalNode, size_bytes: int) -> None:
 _TARGET = NodeId("target")
 
 
-async def send_noise(endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
-    """Send random bytes to all three ports, sometimes after a ZMTP greeting. Returns the number of bytes sent."""
-    sent = 0
+async def _send_noise(endpoints: Endpoints, lasts_s: float, rng: Random) -> None:
+    """Send random bytes to all three ports, sometimes after a ZMTP greeting."""
     with trio.move_on_after(lasts_s):
         while True:
             with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -270,36 +268,24 @@ async def send_noise(endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
                         if rng.random() < 0.5:
                             await stream.send_all(b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE" + bytes(48))
                         for _ in range(20):
-                            data = rng.randbytes(rng.randrange(1, 4096))
-                            await stream.send_all(data)
-                            sent += len(data)
+                            await stream.send_all(rng.randbytes(rng.randrange(1, 4096)))
             await trio.sleep(0.02)
-    return sent
-
-
-async def send_as_stranger(word: str, endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
-    """Send garbage as a peer that has the node's public key but was never admitted. Returns the parcels sent."""
-    return await _flood(parse_peer(word), endpoints, "stranger", new_key_pair(), lasts_s, rng)
-
-
-async def send_as_member(word: str, endpoints: Endpoints, keys: KeyPair, lasts_s: float, rng: Random) -> int:
-    """Join with a token, then send damaged messages at full speed; returns parcels sent."""
-    contact = parse_peer(word)
-    assert contact.ticket is not None
-    proof = admission_proof(contact.ticket, keys.public, "garbage")
-    shown = JoinProof(contact.ticket.token, contact.ticket.expires_s, proof)
-    return await _flood(contact, endpoints, "garbage", keys, lasts_s, rng, shown)
 
 
 async def _flood(
-    contact: Contact,
-    endpoints: Endpoints,
-    name: str,
-    keys: KeyPair,
-    lasts_s: float,
-    rng: Random,
-    shown: JoinProof | None = None,
+    contact: Contact, endpoints: Endpoints, member_keys: KeyPair | None, lasts_s: float, rng: Random
 ) -> int:
+    """Send damaged messages at full speed, and return the number of parcels sent.
+
+    With ``member_keys``, the sender joins with a token. Otherwise it has only the node's public key.
+    """
+    name = "stranger" if member_keys is None else "garbage"
+    keys = member_keys or new_key_pair()
+    shown = None
+    if member_keys is not None:
+        ticket = contact.ticket
+        assert ticket is not None
+        shown = JoinProof(ticket.token, ticket.expires_s, admission_proof(ticket, keys.public, name))
     assert contact.key is not None
     keyring = Keyring(keys)
     keyring.assign({_TARGET: contact.key})
@@ -340,9 +326,6 @@ def _damaged(rng: Random) -> list[bytes]:
         frame = rng.choice(frames)
         frame[rng.randrange(len(frame))] = rng.randrange(256)
     return [bytes(frame) for frame in frames]
-
-
-NODES_MAX = 9
 
 
 class Namespaces:

@@ -64,14 +64,7 @@ class Fault(NamedTuple):
     lasts_s: float
 
 
-def make_plan(
-    seed: int,
-    nodes: Sequence[str],
-    duration_s: float,
-    kinds: Sequence[str] = tuple(KINDS),
-    *,
-    spare_first: bool = True,
-) -> list[Fault]:
+def make_plan(seed: int, nodes: Sequence[str], duration_s: float, kinds: Sequence[str] = tuple(KINDS)) -> list[Fault]:
     """Return the faults in order of their start. All of them end at least `HEAL_S` before the run does.
 
     That time shrinks with all others in a run of less than `_SHORT_RUN_S`.
@@ -81,13 +74,11 @@ def make_plan(
         nodes: The names of the nodes.
         duration_s: The length of the run.
         kinds: The kinds of fault to choose from.
-        spare_first: Whether the first node gets no faults.
     """
     if duration_s < _SHORT_RUN_S:
         scale = duration_s / _SHORT_RUN_S
-        longer = make_plan(seed, nodes, _SHORT_RUN_S, kinds, spare_first=spare_first)
+        longer = make_plan(seed, nodes, _SHORT_RUN_S, kinds)
         return [fault._replace(at_s=scale * fault.at_s, lasts_s=scale * fault.lasts_s) for fault in longer]
-    targets = nodes[1:] if spare_first else nodes
     rng = Random(seed)
     plan: list[Fault] = []
     for takes_away, gap_s in ((True, HEAL_S), (False, 6.0)):
@@ -102,7 +93,7 @@ def make_plan(
             lasts_s = rng.uniform(*KINDS[kind].lasts_s)
             if now_s + lasts_s + HEAL_S > duration_s:
                 break
-            there = list(targets) if takes_away else _there(plan, targets, now_s, now_s + lasts_s)
+            there = list(nodes) if takes_away else _there(plan, nodes, now_s, now_s + lasts_s)
             plan.append(Fault(now_s, kind, rng.choice(there), lasts_s))
             now_s += lasts_s + gap_s + rng.uniform(0, 6)
     return sorted(plan)

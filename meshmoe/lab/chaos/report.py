@@ -1,25 +1,19 @@
-"""Generates the load of a chaos run, and reports the outcome as tables and as an SVG timeline."""
+"""Reports the outcome of a chaos run as tables and as an SVG timeline."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from random import Random
-from typing import Any
 from xml.sax.saxutils import escape
 
-import httpx2
-import trio
 from rich.console import Console
 from rich.table import Table
 
 from meshmoe.core.units import format_size
-from meshmoe.lab.chaos.groups import GroupFindings
-from meshmoe.lab.chaos.mixed import ASKING, Act, say_nothing
 from meshmoe.lab.chaos.plan import KINDS, Fault
-from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
+from meshmoe.lab.chaos.watch import GroupFindings
+from meshmoe.lab.chaos.waves import ChaosRequest
 
 _COLOURS = {
     "kill": "#b22", "wipe": "#822", "stop": "#d80", "leave": "#07a", "partition": "#608", "loss": "#a6c",
@@ -29,160 +23,6 @@ _OUTCOME_COLOURS = {
     "finished": "#393", "refused": "#cc3", "failed": "#e80", "cut": "#88a", "wrong": "#f0f", "hung": "#f00",
     "cancelled": "#9c9",
 }  # fmt: skip
-
-
-_DEADLINE_S = 100.0
-"""A request gives up waiting for experts after 60 s (`CallTimeouts.total_s`); the rest is for computing."""
-
-_OUTCOMES = ("finished", "refused", "failed", "cut", "wrong", "hung", "cancelled")
-"""The outcomes of a request. ``finished``: all tokens arrived. ``refused``: an error before the first token.
-``failed``: an error after it. ``cut``: its own node went down. ``wrong``: its response differs from a single node's.
-``hung``: it had not ended after `_DEADLINE_S`. ``cancelled``: its client disconnected, as planned."""
-
-
-@dataclass
-class ChaosRequest:
-    """One request as its client saw it; times are seconds since the run began."""
-
-    node: str
-    began_s: float
-    ended_s: float = 0.0
-    outcome: str = ""
-    why: str = ""
-    tokens: list[int] = field(default_factory=list)
-    waits: str = ""
-    """For a hung request, what its node was waiting for at the deadline."""
-
-
-def _describe_waits(status: Mapping[str, Any]) -> str:
-    """Describe in one line what a node is waiting for, given its status."""
-    states = {peer["node"]: peer["state"] for peer in status["peers"]}
-    waits = []
-    for wait in status["waits"]:
-        route = " then ".join(f"{peer} ({states.get(peer, 'unknown')})" for peer in wait["peers"])
-        waits.append(f"{wait['what']}{f' from {route}' if route else ''} for {wait['waited_s']:.0f} s")
-    serving = status["serving"]
-    requests = f"{serving['active']} requests active, {serving['queued']} queued"
-    return f"the node waits for {'; '.join(waits) or 'no other node'}; {requests}"
-
-
-class ChaosLoad:
-    """Keeps a fixed number of requests running on randomly chosen nodes, and records their outcomes.
-
-    ``meshmoe chaos`` uses its subclass `meshmoe.lab.chaos.waves.WaveLoad`.
-    """
-
-    def __init__(
-        self,
-        nodes: Mapping[str, LocalNode],
-        expected: Mapping[str, Sequence[int]],
-        now_s: Callable[[], float],
-        rng: Random,
-        gone: Callable[[str, float], bool],
-    ) -> None:
-        """Create the load generator.
-
-        Args:
-            nodes: The nodes to send requests to.
-            expected: For each prompt, the tokens that a single node generates.
-            now_s: The run's clock.
-            rng: Chooses the node and the prompt.
-            gone: Returns whether a node was stopped or killed at any point since a given time.
-        """
-        self._nodes = nodes
-        self._expected = expected
-        self._now_s = now_s
-        self._rng = rng
-        self._gone = gone
-        self._ending = False
-        self.requests: list[ChaosRequest] = []
-
-    @property
-    def counts(self) -> Counter[str]:
-        """Requests by outcome."""
-        return Counter(r.outcome for r in self.requests)
-
-    async def run(self, clients: int, mixed: bool = False) -> None:
-        """Send requests until `finish`, then wait for the running ones, so that a hung request is always counted.
-
-        Args:
-            clients: The number of concurrent clients.
-            mixed: Whether most requests come from `meshmoe.lab.chaos.mixed`, with one silent connection per client.
-        """
-        async with trio.open_nursery() as nursery:
-            for _ in range(clients):
-                nursery.start_soon(self._client, (None, *ASKING) if mixed else (None,))
-                if mixed:
-                    nursery.start_soon(self._client, (say_nothing,))
-
-    def finish(self) -> None:
-        """Begin no more requests."""
-        self._ending = True
-
-    async def _client(self, acts: Sequence[Act | None]) -> None:
-        while not self._ending:
-            name = self._rng.choice(list(self._nodes))
-            if self._nodes[name].exit_code is not None:
-                await trio.sleep(0.2)
-                continue
-            await self.ask(name, self._rng.choice(acts))
-            await trio.sleep(self._rng.uniform(0, 0.5))
-
-    async def ask(self, name: str, act: Act | None = None) -> ChaosRequest:
-        """Send one request to a node: ``act``, or else a completion whose expected tokens are known."""
-        request = ChaosRequest(name, self._now_s())
-        prompt = self._rng.choice(list(self._expected)) if act is None else ""
-        right = list(self._expected[prompt]) if act is None else []
-        body = {"model": "default", "prompt": prompt, "max_tokens": len(right), "temperature": 0, "ignore_eos": True}
-
-        async def work() -> str:
-            await (act(self._nodes[name], self._rng) if act is not None else self._write(request, body))
-            return "finished" if request.tokens == right else "wrong"
-
-        outcome = await self._attempt(request, work)
-        began_s = request.began_s
-        if request.tokens != right[: len(request.tokens)]:
-            outcome = "wrong"
-        elif outcome == "hung" and self._gone(name, began_s):
-            outcome = "cut"
-            request.why = "its node was stopped"
-        elif outcome == "cut" and not self._gone(name, began_s):
-            outcome = "failed"
-        request.outcome = outcome
-        self.requests.append(request)
-        return request
-
-    async def _attempt(self, request: ChaosRequest, work: Callable[[], Awaitable[str]]) -> str:
-        """Run a request until the deadline. Returns the outcome that ``work`` returns, or how it has failed."""
-        outcome = "hung"
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._give_up_at_deadline, request, nursery.cancel_scope)
-            try:
-                outcome = await work()
-            except NodeFailedError as error:
-                outcome = "failed" if request.tokens else "refused"
-                request.why = str(error)
-            except (httpx2.HTTPError, OSError) as error:
-                outcome = "cut"
-                request.why = f"{type(error).__name__}: {error}"
-            nursery.cancel_scope.cancel()
-        request.ended_s = self._now_s()
-        if request.waits and outcome != "wrong":
-            return "hung"  # even if it ended while its node was being asked
-        return outcome
-
-    async def _give_up_at_deadline(self, request: ChaosRequest, scope: trio.CancelScope) -> None:
-        """Record where a hung request waits, then cancel it. The order matters: a cancelled request waits no more."""
-        await trio.sleep(_DEADLINE_S)
-        request.waits = "its node does not answer a status request"
-        with suppress(httpx2.HTTPError, OSError):
-            request.waits = _describe_waits(await self._nodes[request.node].status())
-        scope.cancel()
-
-    async def _write(self, request: ChaosRequest, body: Mapping[str, object]) -> None:
-        async for chunk in self._nodes[request.node].stream(body):
-            for choice in chunk["choices"]:
-                request.tokens += choice["meshmoe"]["token_ids"]
 
 
 @dataclass
@@ -224,25 +64,25 @@ class Findings:
     lent_bytes: int | None = None
 
 
-def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
+def show(console: Console, findings: Findings, requests: Sequence[ChaosRequest]) -> None:
     """Print the report of a run."""
-    counts = load.counts
+    counts = Counter(request.outcome for request in requests)
     table = Table(title="requests", title_justify="left", box=None, pad_edge=False)
     table.add_column("outcome")
     table.add_column("number", justify="right")
-    table.add_row("sent", str(len(load.requests)))
-    for outcome in _OUTCOMES:
+    table.add_row("sent", str(len(requests)))
+    for outcome in _OUTCOME_COLOURS:
         table.add_row(outcome, str(counts[outcome]))
     if findings.compared is not None:
         table.add_row("compared", str(findings.compared))
     console.print(table)
     for outcome in ("refused", "failed", "wrong"):
-        words = sorted({r.why for r in load.requests if r.outcome == outcome})
+        words = sorted({r.why for r in requests if r.outcome == outcome})
         for text in words[:5]:
             console.print(f"  {outcome}: {text}", markup=False, soft_wrap=True)
-    for request in load.requests:
+    for request in requests:
         if request.outcome == "hung":
-            where = f"on {request.node} at {request.began_s:.0f} s, after {len(request.tokens)} tokens"
+            where = f"on {request.node} at {request.began_s:.0f} s, after {len(request.response.token_ids)} tokens"
             console.print(f"  hung: {where}: {request.waits}", markup=False, soft_wrap=True)
     table = Table(title="faults", title_justify="left", box=None, pad_edge=False)
     for heading in ("kind", "times", "what"):

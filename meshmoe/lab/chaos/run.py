@@ -28,19 +28,16 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.chaos.faults import START_S_MAX, Faults, Namespaces, open_namespaces
 from meshmoe.lab.chaos.fork_server import open_fork_server
 from meshmoe.lab.chaos.plan import KINDS, make_plan
-from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
+from meshmoe.lab.chaos.report import Findings, show, timeline
 from meshmoe.lab.chaos.scenario import Scenario, draw_scenario, flag_value
 from meshmoe.lab.chaos.sleeps import KEEP_ALIVE, Sleeps
 from meshmoe.lab.chaos.switches import Switches, write_twin
 from meshmoe.lab.chaos.watch import MeshWatch, describe_leak, held_bytes
-from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
+from meshmoe.lab.chaos.waves import WaveLoad
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
 from meshmoe.lab.workload import Workload
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.planning.topology import parse_duration
-
-PROMPTS = ("The server process", "def read(", "#include <", "lantern, noun:", "12 + 7 =", "struct buffer {")
-"""Short prompts, kept for programs that give `ChaosLoad` their own expected tokens."""
 
 _ALONE = "alone"
 """The name of the plain node, with which all responses are compared."""
@@ -84,8 +81,8 @@ def run_chaos(
     only: str | None,
     netns: bool,
     image: Path | None,
-    sleeps: bool = False,
-    switches: bool = False,
+    sleeps: bool,
+    switches: bool,
 ) -> None:
     """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds: tuple[str, ...] = ()
@@ -146,7 +143,7 @@ async def _run(
                     run.check_memory()
                 load.close()
             await run.check_record(load)
-    show(console, findings, load)
+    show(console, findings, load.requests)
     if options.image is not None:
         drawing = timeline(findings, list(scenario.nodes), run.faults.spans, load.requests)
         await trio.Path(options.image).write_text(drawing, encoding="utf-8")
@@ -227,10 +224,10 @@ class _Run:
         if self._forms_groups:
             with suppress(NodeFailedError):  # The report says whether groups have formed.
                 await first.wait_status(lambda status: bool(status["groups"]["groups"]), "in a group", _GROUP_S_MAX)
-        contexts = self._watch.contexts
-        contexts.tokens_max = (await self.plain.status())["model"]["context_tokens"]
+        self._watch.context_tokens_max = (await self.plain.status())["model"]["context_tokens"]
         await self._record_statuses()
-        return WaveLoad(self._nodes, contexts, self._workload, self._now_s, Random(self._rng.random()), self.faults)
+        rng = Random(self._rng.random())
+        return WaveLoad(self._nodes, self._watch.context_tokens, self._workload, self._now_s, rng, self.faults)
 
     async def _record_statuses(self) -> None:
         for name, node in self._nodes.items():
@@ -240,7 +237,7 @@ class _Run:
         """Run the load and the faults, and return when the last of both has ended."""
         findings = self._findings
         options = self._options
-        plan = make_plan(findings.seed, list(self._nodes), findings.duration_s, options.kinds, spare_first=False)
+        plan = make_plan(findings.seed, list(self._nodes), findings.duration_s, options.kinds)
         self._console.print(f"{len(plan)} faults in {findings.duration_s:.0f} s, {options.clients} clients")
         self._began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -332,7 +329,7 @@ class _Run:
         findings = self._findings
         problems = findings.problems
         findings.compared = load.compared
-        findings.groups = await self._watch.findings()
+        findings.groups = await self._watch.groups()
         findings.reached = self._watch.reached()
         if self._options.sleeps:
             findings.reached["sleeps"] = self._sleeps.count
@@ -355,9 +352,9 @@ class _Run:
         events = [(began_s, f"{fault.kind} {fault.node}") for fault, began_s, _ in self.faults.spans]
         events += [(ended_s, f"{fault.kind} {fault.node} has ended") for fault, _, ended_s in self.faults.spans]
         for request in load.requests:
-            took = f"after {len(request.tokens)} tokens and {request.ended_s - request.began_s:.2f} s"
+            took = f"after {len(request.response.token_ids)} tokens and {request.ended_s - request.began_s:.2f} s"
             text = f"request to {request.node}: {request.outcome} {took} {request.why}{request.waits}"
-            if isinstance(request, ComparedRequest) and request.outcome in ("wrong", "hung", "failed"):
+            if request.body and request.outcome in ("wrong", "hung", "failed"):
                 text += f" {json.dumps(request.body)}"
             events.append((request.began_s, text))
         began = datetime.now() - timedelta(seconds=self._now_s())
@@ -398,7 +395,7 @@ async def _watch_memory(nodes: dict[str, LocalNode], warm: dict[str, tuple[int, 
         await trio.sleep(2.0)
 
 
-async def _tell_every_minute(console: Console, nodes: dict[str, LocalNode], load: ChaosLoad) -> None:
+async def _tell_every_minute(console: Console, nodes: dict[str, LocalNode], load: WaveLoad) -> None:
     for minute in itertools.count(1):
         await trio.sleep(60.0)
         parts = [f"minute {minute}: {len(load.requests)} requests"]

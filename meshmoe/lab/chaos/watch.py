@@ -1,68 +1,83 @@
-"""Follows the statuses of a chaos run's nodes: which paths their requests have taken, and which blocks they hold."""
+"""Follows the statuses of a chaos run's nodes: their groups, the paths that their requests take, and their blocks."""
 
 from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
 
+import httpx2
 import trio
 
 from meshmoe.core.units import format_size
-from meshmoe.lab.chaos.groups import GroupWatch
 from meshmoe.lab.local_mesh import LocalNode
 
-_POLL_S = 0.2
+_STATUS_POLL_S = 1.0
+_BLOCKS_POLL_S = 0.2
 
 _UNKNOWN_CONTEXT_TOKENS = 64
 """The context assumed for a process that has not reported one. Every scenario's KV caches hold more."""
+_FORMED = " as a group\n"
+"""The end of the line that a leader logs. Polling the status would miss groups that last only a moment."""
 
 
-class _Contexts(Mapping[str, int]):
-    """The context of each node's running process, in tokens. It changes with the node's route.
+class GroupFindings(NamedTuple):
+    """How many groups have formed and ended, and the seconds that each node has spent in their exchanges."""
+
+    formed: int
+    ended: int
+    waited_s: dict[str, float]
+
+    def __str__(self) -> str:
+        waits = ", ".join(f"{name} {waited_s:.1f} s" for name, waited_s in self.waited_s.items())
+        return f"groups: {self.formed} formed, {self.ended} ended; time in exchanges: {waits}"
+
+
+class MeshWatch:
+    """Keeps the latest status of every process, because a node's totals are lost when it is killed.
 
     Attributes:
-        tokens_max: No context counts as longer than this.
+        context_tokens_max: No context counts as longer than this.
     """
 
     def __init__(self, nodes: Mapping[str, LocalNode]) -> None:
         self._nodes = nodes
-        self._reported: dict[tuple[str, int], int] = {}
-        self.tokens_max = sys.maxsize
-
-    def record(self, name: str, pid: int, tokens: int) -> None:
-        """Take note of what a node's process has reported."""
-        self._reported[name, pid] = tokens
-
-    def __getitem__(self, name: str) -> int:
-        return min(self._reported.get((name, self._nodes[name].pid), _UNKNOWN_CONTEXT_TOKENS), self.tokens_max)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._nodes)
-
-    def __len__(self) -> int:
-        return len(self._nodes)
-
-
-class MeshWatch(GroupWatch):
-    """Keeps the latest status of every process, because a node's totals are lost when it is killed."""
-
-    def __init__(self, nodes: Mapping[str, LocalNode]) -> None:
-        super().__init__(nodes)
         self._counts: dict[tuple[str, int], dict[str, int]] = {}
         self._join_tokens: dict[tuple[str, int], str] = {}
-        """Both are by node and process id."""
-        self.contexts = _Contexts(nodes)
+        self._context_tokens: dict[tuple[str, int], int] = {}
+        self._waited_s: dict[tuple[str, int], float] = {}
+        """These four are by node and process id."""
+        self.context_tokens_max = sys.maxsize
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            await self._poll()
+            await trio.sleep(_STATUS_POLL_S)
+
+    async def _poll(self) -> int:
+        """Record the statuses of the nodes that answer, and return how many of them lead a group."""
+        leaders = 0
+        for name, node in self._nodes.items():
+            with trio.move_on_after(2.0), suppress(httpx2.HTTPError, OSError):
+                pid = node.pid
+                status = await node.status()
+                self.record(name, pid, status)
+                if status["groups"] is not None:
+                    leaders += any(group["members"][0] == name for group in status["groups"]["groups"])
+        return leaders
 
     def record(self, name: str, pid: int, status: Mapping[str, Any]) -> None:
         """Take note of a status of a node's process."""
-        super().record(name, pid, status)
+        if status["groups"] is not None:
+            self._waited_s[name, pid] = status["groups"]["waited_s"]
         serving = status["serving"]
         if not serving["ready"] and (name, pid) not in self._counts:
             return
         if serving["ready"] and status["coverage"] is not None:  # A sleeping model has no KV cache.
-            self.contexts.record(name, pid, status["model"]["context_tokens"])
+            self._context_tokens[name, pid] = status["model"]["context_tokens"]
         if status["join_command"]:
             self._join_tokens[name, pid] = status["join_command"].split()[-1]
         sources = serving["draft_sources"]
@@ -77,6 +92,20 @@ class MeshWatch(GroupWatch):
         }
         before = self._counts.get((name, pid), {})  # A node that is leaving reports zeros.
         self._counts[name, pid] = {what: max(count, before.get(what, 0)) for what, count in counts.items()}
+
+    def context_tokens(self, name: str) -> int:
+        """Return the context of a node's running process. It changes with the node's route."""
+        tokens = self._context_tokens.get((name, self._nodes[name].pid), _UNKNOWN_CONTEXT_TOKENS)
+        return min(tokens, self.context_tokens_max)
+
+    async def groups(self) -> GroupFindings:
+        """Count the groups so far. One whose leader was killed counts as ended."""
+        running = await self._poll()
+        formed = sum(node.log_path.read_text("utf-8", "replace").count(_FORMED) for node in self._nodes.values())
+        waited_s = dict.fromkeys(self._nodes, 0.0)
+        for (name, _), seconds in self._waited_s.items():
+            waited_s[name] += seconds
+        return GroupFindings(formed, max(0, formed - running), waited_s)
 
     def join_token(self) -> str:
         """Return the ``--peer`` value of a running node. A restarted node has another port, and so another token."""
@@ -108,7 +137,7 @@ async def held_bytes(
                 held[name] = cache["used_bytes"], cache["lent_bytes"]
         if not held or trio.current_time() > deadline_s:
             return held
-        await trio.sleep(_POLL_S)
+        await trio.sleep(_BLOCKS_POLL_S)
 
 
 def describe_leak(name: str, used_bytes: int, lent_bytes: int, lent_before_bytes: int) -> str:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -19,9 +21,8 @@ import trio
 
 from meshmoe.core.errors import CapacityError, NotReadyError, OverloadedError, PeerError, RequestError
 from meshmoe.lab.chaos.faults import Faults
-from meshmoe.lab.chaos.mixed import ASKING, say_nothing
+from meshmoe.lab.chaos.mixed import ASKING, Act, say_nothing
 from meshmoe.lab.chaos.plan import RESTARTS
-from meshmoe.lab.chaos.report import ChaosLoad, ChaosRequest
 from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
 from meshmoe.lab.workload import PlannedRequest, Response, Workload
 
@@ -32,6 +33,9 @@ QUIET_S = (0.05, 0.3)
 """The same for the pause after a wave's last request has ended."""
 
 _POLL_S = 0.02
+_DEADLINE_S = 100.0
+"""A request gives up waiting for experts after 60 s (`CallTimeouts.total_s`); the rest is for computing."""
+
 
 _EXPECTED_ERRORS = {error.kind for error in (CapacityError, NotReadyError, OverloadedError, PeerError)}
 """The types of error that a fault may cause: experts are missing for a while, or the node is busy."""
@@ -46,9 +50,25 @@ class ApiError(NodeFailedError):
 
 
 @dataclass
-class ComparedRequest(ChaosRequest):
-    """A request of the workload. ``error_kind`` is the type of the error that its node answered with, if any."""
+class ChaosRequest:
+    """One request as its client saw it. Times are seconds since the run began.
 
+    Attributes:
+        outcome: ``finished``: all tokens arrived. ``refused``: an error before the first token. ``failed``: an error
+            after it. ``cut``: its own node went down. ``wrong``: its response differs from a single node's. ``hung``:
+            it had not ended after `_DEADLINE_S`. ``cancelled``: its client disconnected, as planned.
+        why: The error, or the difference.
+        waits: For a hung request, what its node was waiting for at the deadline.
+        body: The body of a request of the workload. It is empty for those of `meshmoe.lab.chaos.mixed`.
+        error_kind: The type of the error that its node answered with, if any.
+    """
+
+    node: str
+    began_s: float
+    ended_s: float = 0.0
+    outcome: str = ""
+    why: str = ""
+    waits: str = ""
     body: dict[str, Any] = field(default_factory=dict)
     response: Response = field(default_factory=Response)
     error_kind: str = ""
@@ -130,10 +150,23 @@ def _add_chunk(node: str, chunk: Mapping[str, Any], response: Response) -> None:
         response.finish_reason = choice["finish_reason"]
 
 
-class WaveLoad(ChaosLoad):
+def _describe_waits(status: Mapping[str, Any]) -> str:
+    """Describe in one line what a node is waiting for, given its status."""
+    states = {peer["node"]: peer["state"] for peer in status["peers"]}
+    waits = []
+    for wait in status["waits"]:
+        route = " then ".join(f"{peer} ({states.get(peer, 'unknown')})" for peer in wait["peers"])
+        waits.append(f"{wait['what']}{f' from {route}' if route else ''} for {wait['waited_s']:.0f} s")
+    serving = status["serving"]
+    requests = f"{serving['active']} requests active, {serving['queued']} queued"
+    return f"the node waits for {'; '.join(waits) or 'no other node'}; {requests}"
+
+
+class WaveLoad:
     """The load of a chaos run. `compare` must run beside it.
 
     Attributes:
+        requests: Those that have ended.
         compared: The number of responses that have been compared with the plain node's.
         problems: One message for each request that the plain node could not answer.
     """
@@ -141,23 +174,32 @@ class WaveLoad(ChaosLoad):
     def __init__(
         self,
         nodes: Mapping[str, LocalNode],
-        room_tokens: Mapping[str, int],
+        room_tokens: Callable[[str], int],
         workload: Workload,
         now_s: Callable[[], float],
         rng: Random,
         faults: Faults,
     ) -> None:
-        """Create the load. ``room_tokens`` is the longest sequence that each node accepts."""
-        super().__init__(nodes, {}, now_s, rng, faults.gone_since)
+        """Create the load. ``room_tokens`` returns the longest sequence that a node accepts."""
+        self._nodes = nodes
+        self._now_s = now_s
+        self._rng = rng
+        self._ending = False
         self._room_tokens = room_tokens
         self._workload = workload
         self._faults = faults
         self._running: list[str] = []
         """The node of each request that has not ended."""
         self._tokens_arrived = trio.Event()
-        self._to_compare, self._uncompared = trio.open_memory_channel[ComparedRequest](math.inf)
+        self._to_compare, self._uncompared = trio.open_memory_channel[ChaosRequest](math.inf)
+        self.requests: list[ChaosRequest] = []
         self.compared = 0
         self.problems: list[str] = []
+
+    @property
+    def counts(self) -> Counter[str]:
+        """Requests by outcome."""
+        return Counter(request.outcome for request in self.requests)
 
     async def run(self, clients: int, mixed: bool = False) -> None:
         """Send waves of up to ``clients`` concurrent requests until `finish`, then wait for the running ones.
@@ -168,7 +210,7 @@ class WaveLoad(ChaosLoad):
         rng = self._rng
         async with trio.open_nursery() as nursery:
             for _ in range(clients if mixed else 0):
-                nursery.start_soon(self._client, (say_nothing,))
+                nursery.start_soon(self._silent_client)
             while not self._ending:
                 # Only several requests on one node fill its KV cache.
                 homes = list(self._nodes) if rng.random() < 0.5 else [rng.choice(list(self._nodes))]
@@ -180,9 +222,20 @@ class WaveLoad(ChaosLoad):
                     await trio.sleep(_POLL_S)
                 await trio.sleep(rng.uniform(*QUIET_S))
 
+    def finish(self) -> None:
+        """Begin no more requests."""
+        self._ending = True
+
+    async def _silent_client(self) -> None:
+        while not self._ending:
+            name = self._rng.choice(list(self._nodes))
+            if self._nodes[name].exit_code is None:
+                await self._act(name, say_nothing)
+            await trio.sleep(self._rng.uniform(0, 0.5))
+
     async def _wave_client(self, homes: Sequence[str], until_s: float, mixed: bool) -> None:
         while not self._ending and self._now_s() < until_s:
-            present = [name for name in homes if not self._gone(name, self._now_s())]
+            present = [name for name in homes if not self._faults.gone_since(name, self._now_s())]
             if not present:
                 homes = list(self._nodes)
                 await trio.sleep(_POLL_S)
@@ -191,7 +244,7 @@ class WaveLoad(ChaosLoad):
             self._running.append(name)
             try:
                 if mixed and self._rng.random() < 0.5:
-                    request = await self.ask(name, self._rng.choice(ASKING))
+                    request = await self._act(name, self._rng.choice(ASKING))
                 else:
                     request = await self.send(name)
             finally:
@@ -199,14 +252,14 @@ class WaveLoad(ChaosLoad):
             if request.outcome in ("refused", "cut"):
                 await trio.sleep(0.2)
 
-    async def final_wave(self, clients: int) -> list[ComparedRequest]:
+    async def final_wave(self, clients: int) -> list[ChaosRequest]:
         """Send ``clients`` concurrent requests to each node in turn, and return them."""
         before = len(self.requests)
         for name in self._nodes:
             async with trio.open_nursery() as nursery:
                 for _ in range(clients):
                     nursery.start_soon(self.send, name)
-        return [request for request in self.requests[before:] if isinstance(request, ComparedRequest)]
+        return self.requests[before:]
 
     async def wait_for_tokens(self) -> None:
         """Wait until tokens of an unfinished response arrive, so that a fault meets a running request."""
@@ -216,36 +269,65 @@ class WaveLoad(ChaosLoad):
         self._tokens_arrived.set()
         self._tokens_arrived = trio.Event()
 
-    async def send(self, name: str) -> ComparedRequest:
+    async def send(self, name: str) -> ChaosRequest:
         """Send the workload's next request to a node. `compare` may later change its outcome to ``wrong``."""
-        planned = self._workload.draw(self._room_tokens[name])
-        request = ComparedRequest(name, self._now_s(), body=completion_body(planned))
+        planned = self._workload.draw(self._room_tokens(name))
+        request = ChaosRequest(name, self._now_s(), body=completion_body(planned))
         response = request.response
-        request.tokens = response.token_ids
 
         async def work() -> str:
-            try:
-                with trio.move_on_after(planned.cancel_after_s or math.inf):
-                    await receive(
-                        self._nodes[name],
-                        request.body,
-                        response,
-                        tokens_max=planned.cancel_after_tokens,
-                        on_tokens=self._note_tokens,
-                    )
-            except ApiError as error:
-                request.error_kind = error.kind
-                raise
+            with trio.move_on_after(planned.cancel_after_s or math.inf):
+                await receive(
+                    self._nodes[name],
+                    request.body,
+                    response,
+                    tokens_max=planned.cancel_after_tokens,
+                    on_tokens=self._note_tokens,
+                )
             return "cancelled" if response.finish_reason is None else "finished"
 
-        request.outcome = await self._attempt(request, work)
-        if request.outcome == "cut" and not self._gone(name, request.began_s):
-            request.outcome = "failed"
-        self.requests.append(request)
+        await self._attempt(request, work)
         self._workload.answered(planned, response)
         if response.token_ids or response.finish_reason or request.is_invalid:
             self._to_compare.send_nowait(request)
         return request
+
+    async def _act(self, name: str, act: Act) -> ChaosRequest:
+        request = ChaosRequest(name, self._now_s())
+
+        async def work() -> str:
+            await act(self._nodes[name], self._rng)
+            return "finished"
+
+        await self._attempt(request, work)
+        return request
+
+    async def _attempt(self, request: ChaosRequest, work: Callable[[], Awaitable[str]]) -> None:
+        """Run a request until the deadline. Record the outcome that ``work`` returns, or how it has failed."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._give_up_at_deadline, request, nursery.cancel_scope)
+            try:
+                request.outcome = await work()
+            except NodeFailedError as error:
+                request.outcome = "failed" if request.response.token_ids else "refused"
+                request.why = str(error)
+                request.error_kind = error.kind
+            except (httpx2.HTTPError, OSError) as error:
+                request.outcome = "cut" if self._faults.gone_since(request.node, request.began_s) else "failed"
+                request.why = f"{type(error).__name__}: {error}"
+            nursery.cancel_scope.cancel()
+        request.ended_s = self._now_s()
+        if request.waits:  # even if it ended while its node was being asked
+            request.outcome = "hung"
+        self.requests.append(request)
+
+    async def _give_up_at_deadline(self, request: ChaosRequest, scope: trio.CancelScope) -> None:
+        """Record where a hung request waits, then cancel it. The order matters: a cancelled request waits no more."""
+        await trio.sleep(_DEADLINE_S)
+        request.waits = "its node does not answer a status request"
+        with suppress(httpx2.HTTPError, OSError):
+            request.waits = _describe_waits(await self._nodes[request.node].status())
+        scope.cancel()
 
     async def compare(self, plain: LocalNode) -> None:
         """Repeat the requests on a plain node, one at a time, without drafts or a prefix cache, until `close`."""
@@ -270,12 +352,12 @@ class WaveLoad(ChaosLoad):
         """Let `compare` return once it has compared the requests so far."""
         self._to_compare.close()
 
-    def unexplained_errors(self) -> list[ComparedRequest]:
+    def unexplained_errors(self) -> list[ChaosRequest]:
         """Return the requests that have ended with an error which no fault accounts for."""
         return [
             request
             for request in self.requests
-            if isinstance(request, ComparedRequest)
+            if request.body
             and request.outcome in ("refused", "failed")
             and request.error_kind not in _EXPECTED_ERRORS
             and not request.is_invalid

@@ -6,18 +6,16 @@ import io
 import itertools
 import tempfile
 import xml.etree.ElementTree as ElementTree
-from random import Random
 
 import pytest
-import trio
-import trio.testing
 from click.testing import CliRunner
 from rich.console import Console
 
 from meshmoe.cli.main import cli
 from meshmoe.lab.chaos.plan import CALM_S, HEAL_S, KINDS, RESTARTS, Fault, make_plan
-from meshmoe.lab.chaos.report import ChaosLoad, ChaosRequest, Findings, show, timeline
+from meshmoe.lab.chaos.report import Findings, show, timeline
 from meshmoe.lab.chaos.run import _run_directory
+from meshmoe.lab.chaos.waves import ChaosRequest
 
 NODES = ["n1", "n2", "n3", "n4"]
 
@@ -28,7 +26,6 @@ def test_one_thing_at_a_time_is_taken_away_and_all_is_whole_again_before_the_end
     assert plan == make_plan(seed, NODES, 600) == sorted(plan)
     assert plan[0].at_s >= CALM_S
     assert {fault.kind for fault in plan} == set(KINDS), "in ten minutes every kind has its turn"
-    assert "n1" not in {fault.node for fault in plan}
     taking = [fault for fault in plan if KINDS[fault.kind].takes_away]
     for one, next_one in itertools.pairwise(taking):
         assert one.at_s + one.lasts_s + HEAL_S <= next_one.at_s
@@ -44,7 +41,7 @@ def test_what_takes_nothing_away_is_done_to_nodes_that_are_there(seed):
 
 
 def test_a_short_run_removes_resources_from_any_node():
-    plans = [make_plan(seed, NODES, 40, spare_first=False) for seed in range(20)]
+    plans = [make_plan(seed, NODES, 40) for seed in range(20)]
     taking = [[fault for fault in plan if KINDS[fault.kind].takes_away] for plan in plans]
     assert min(map(len, taking)) >= 1
     assert {fault.node for faults in taking for fault in faults} == set(NODES)
@@ -80,7 +77,7 @@ def test_the_timeline_is_an_svg_with_every_fault_and_request():
 
 def said(findings: Findings) -> str:
     console = Console(file=io.StringIO(), width=80)
-    show(console, findings, ChaosLoad({}, {}, lambda: 0.0, Random(0), lambda _node, _since_s: False))
+    show(console, findings, [])
     return console.file.getvalue()
 
 
@@ -101,66 +98,6 @@ def test_a_report_of_a_good_run():
     assert "experts lost: 0; all agree on who holds what: 7 s after the last fault" in text
     assert "memory: at most 1.03 times that of the first minute; descriptors: at most -1" in text
     assert text.endswith("every promise was kept\n")
-
-
-@pytest.fixture
-def autojump_clock():
-    return trio.testing.MockClock(autojump_threshold=0)
-
-
-class SlowNode:
-    """Answers a request a second after it came, with tokens that are right or not."""
-
-    exit_code = None
-
-    def __init__(self, tokens: list[int]) -> None:
-        self.tokens = tokens
-
-    async def stream(self, _body):
-        await trio.sleep(1.0)
-        for token in self.tokens:
-            yield {"choices": [{"meshmoe": {"token_ids": [token]}}]}
-
-
-@pytest.mark.parametrize(
-    ("tokens", "outcome"), [([1, 2, 3], "finished"), ([1, 2], "wrong"), ([1, 2, 4], "wrong"), ([1, 2, 3, 4], "wrong")]
-)
-def test_a_request_that_is_under_way_at_the_end_counts(autojump_clock, tokens, outcome):
-    async def main() -> ChaosLoad:
-        load = ChaosLoad({"n1": SlowNode(tokens)}, {"a": [1, 2, 3]}, trio.current_time, Random(0), lambda *_: False)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(load.run, 2)
-            await trio.sleep(0.1)
-            load.finish()
-        return load
-
-    load = trio.run(main, clock=autojump_clock)
-    assert dict(load.counts) == {outcome: 2}
-
-
-def test_a_request_that_never_ends_is_hung_unless_its_node_was_gone(autojump_clock):
-    class Silent(SlowNode):
-        async def stream(self, _body):
-            await trio.sleep_forever()
-            yield {}
-
-        async def status(self):
-            return {
-                "peers": [{"node": "n2", "state": "alive"}, {"node": "n3", "state": "suspect"}],
-                "waits": [{"what": "layers 0-7", "peers": ["n2", "n3"], "waited_s": 99.6}],
-                "serving": {"active": 1, "queued": 0},
-            }
-
-    async def main(gone: bool) -> ChaosLoad:
-        load = ChaosLoad({"n1": Silent([])}, {"a": [1]}, trio.current_time, Random(0), lambda *_: gone)
-        await load.ask("n1")
-        return load
-
-    load, console = trio.run(main, False, clock=autojump_clock), Console(file=io.StringIO())
-    assert dict(load.counts) == {"hung": 1}
-    show(console, Findings(3, 30.0, 4), load)
-    assert "waits for layers 0-7 from n2 (alive) then n3 (suspect) for 100 s" in console.file.getvalue()
-    assert dict(trio.run(main, True, clock=trio.testing.MockClock(autojump_threshold=0)).counts) == {"cut": 1}
 
 
 @pytest.mark.parametrize("problems", [[], ["1 requests hung"]])

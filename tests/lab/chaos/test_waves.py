@@ -1,5 +1,6 @@
 """The checks of a chaos run notice each kind of broken promise, in nodes that are scripted to break it."""
 
+import io
 import json
 from functools import partial
 from random import Random
@@ -9,9 +10,11 @@ import msgspec
 import pytest
 import trio
 import trio.testing
+from rich.console import Console
 
 from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.lab.chaos.faults import Faults
+from meshmoe.lab.chaos.report import Findings, show
 from meshmoe.lab.chaos.run import _bad_requests, _log_problems
 from meshmoe.lab.chaos.watch import held_bytes
 from meshmoe.lab.chaos.waves import WaveLoad, completion_body
@@ -49,7 +52,11 @@ class ScriptedNode:
         pass
 
     async def status(self) -> dict:
-        return {"peers": [], "waits": [], "serving": {"active": 1, "queued": 0}}
+        return {
+            "peers": [{"node": "n2", "state": "alive"}, {"node": "n3", "state": "suspect"}],
+            "waits": [{"what": "layers 0-7", "peers": ["n2", "n3"], "waited_s": 99.6}],
+            "serving": {"active": 1, "queued": 0},
+        }
 
     async def wait(self) -> None:
         await trio.sleep(0.05)
@@ -80,7 +87,7 @@ class NodeThatLosesWakeUps(ScriptedNode):
 async def load_on(node: ScriptedNode, plain: ScriptedNode, directory) -> WaveLoad:
     nodes = {"n1": node}
     faults = Faults(nodes, directory, str, trio.current_time, Random(0), None)
-    load = WaveLoad(nodes, {"n1": ROOM_TOKENS}, workload(), trio.current_time, Random(0), faults)
+    load = WaveLoad(nodes, lambda _: ROOM_TOKENS, workload(), trio.current_time, Random(0), faults)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(load.compare, plain)
         async with trio.open_nursery() as asking:
@@ -129,6 +136,9 @@ def test_any_difference_is_a_problem(tmp_path, change, problem):
 def test_a_quiet_period_exposes_a_lost_wake_up(tmp_path):
     load = run(load_on, NodeThatLosesWakeUps(), ScriptedNode(), tmp_path)
     assert "requests hung" in _bad_requests(load)[0]
+    console = Console(file=io.StringIO())
+    show(console, Findings(3, 30.0, 4), load.requests)
+    assert "waits for layers 0-7 from n2 (alive) then n3 (suspect) for 100 s" in console.file.getvalue()
 
 
 def test_a_stall_in_the_log_is_a_problem():
