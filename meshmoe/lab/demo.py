@@ -23,6 +23,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_duration, format_rate
+from meshmoe.lab.bench.prompts import OPENINGS
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, Use, adapt, open_local_mesh
 from meshmoe.model.store.partial import open_model
 from meshmoe.model.tokenizer import load_tokenizer
@@ -38,13 +39,7 @@ _LAYERS_SHOWN_MAX = 10
 _ALONE = "alone"
 """Name of the node that holds the whole model and generates the reference output."""
 
-PROMPTS = {
-    "prose": "The server process is started by the administrator. When a client connects, it",
-    "python": "def read_lines(path):\n    with open(path) as file:\n        for line in",
-    "c": "#ifndef _NET_BUFFER_H\n#define _NET_BUFFER_H\n\nstruct buffer {\n",
-    "dictionary": "lantern, noun: a lamp with",
-    "arithmetic": "12 + 7 = 19\n25 + 4 = 29\n31 + 8 =",
-}
+_PROMPTS = {domain: openings[0] for domain, openings in OPENINGS.items()}
 """The prompt for a node of each domain. These are the kinds of text that the bundled model was trained on."""
 
 _QUESTIONS = {
@@ -68,7 +63,6 @@ class _DemoText:
     text: str = ""
     token_ids: list[int] = field(default_factory=list)
     report: dict[str, Any] = field(default_factory=dict)
-    error: str = ""
 
     def asked(self, max_tokens: int) -> dict[str, Any]:
         """Build the request body."""
@@ -122,6 +116,8 @@ async def _demo(
             before = streams()
             after = streams()
             await _ask_all(console, mesh, before, max_tokens)
+            for stream in before:
+                console.print(_panel(stream))
             with console.status("generating on every node, so that placement and speculative decoding can adapt ..."):
                 uses = [Use(mesh.nodes[NodeId(stream.node)], repeat(stream.prompt)) for stream in before]
                 adapted_s = await adapt(uses, _ADAPT_S_MAX)
@@ -130,12 +126,12 @@ async def _demo(
             else:
                 console.print(f"placement settled after {adapted_s:.0f} s of use")
             await _show_holdings(console, first)
-            await _ask_all(console, mesh, after, max_tokens, show=False)
+            await _ask_all(console, mesh, after, max_tokens)
             return await _compare(console, mesh, before, after, max_tokens)
 
 
 def _streams(topology: Topology, prompt: str | None, chats: bool) -> list[_DemoText]:
-    usual = _QUESTIONS if chats else PROMPTS
+    usual = _QUESTIONS if chats else _PROMPTS
     return [
         _DemoText(name, node.domain or "prose", prompt or usual.get(node.domain or "", usual["prose"]), chats)
         for name, node in topology.nodes.items()
@@ -173,9 +169,7 @@ async def _show_holdings(console: Console, node: LocalNode) -> None:
     console.print(table)
 
 
-async def _ask_all(
-    console: Console, mesh: LocalMesh, streams: list[_DemoText], max_tokens: int, *, show: bool = True
-) -> None:
+async def _ask_all(console: Console, mesh: LocalMesh, streams: list[_DemoText], max_tokens: int) -> None:
     async def ask(stream: _DemoText) -> None:
         async for event in mesh.nodes[NodeId(stream.node)].stream(stream.asked(max_tokens)):
             stream.add(event)
@@ -183,23 +177,10 @@ async def _ask_all(
     def panels() -> Columns:
         return Columns([_panel(stream) for stream in streams], equal=True, expand=True)
 
-    with Live(panels(), console=console, refresh_per_second=12, transient=True) as live:
+    with Live(console=console, get_renderable=panels, refresh_per_second=12, transient=True):
         async with trio.open_nursery() as nursery:
-            async with trio.open_nursery() as asking:
-                nursery.start_soon(_refresh, live, panels)
-                for stream in streams:
-                    asking.start_soon(ask, stream)
-            nursery.cancel_scope.cancel()
-    if not show:
-        return
-    for stream in streams:
-        console.print(_panel(stream))
-
-
-async def _refresh(live: Live, panels: Any) -> None:
-    while True:
-        live.update(panels())
-        await trio.sleep(0.08)
+            for stream in streams:
+                nursery.start_soon(ask, stream)
 
 
 def _panel(stream: _DemoText) -> Panel:
@@ -225,14 +206,8 @@ async def _compare(
         table.add_row(
             one.node,
             str(len(one.token_ids)),
-            *(
-                f"{one.report[key] * scale:.{digits}f}{sign} > {two.report[key] * scale:.{digits}f}{sign}"
-                for key, scale, digits, sign in (
-                    ("tokens_per_pass", 1, 2, ""),
-                    ("rounds_per_token", 1, 2, ""),
-                    ("tokens_per_s", 1, 1, ""),
-                )
-            ),
+            *(f"{one.report[key]:.2f} > {two.report[key]:.2f}" for key in ("tokens_per_pass", "rounds_per_token")),
+            f"{one.report['tokens_per_s']:.1f} > {two.report['tokens_per_s']:.1f}",
             f"{reference['meshmoe']['tokens_per_s']:.1f}",
             "yes" if same else "[bold red]NO[/]",
         )

@@ -346,11 +346,6 @@ launch: Launch = start_process
 """The function that starts nodes. Tests replace it with one that spends less time on imports."""
 
 
-def prepare() -> None:
-    """In a forked process: exit with the parent, and survive a SIGHUP that arrives before its handler is set."""
-    system.prepare_child()
-
-
 async def open_socket_stream(path: Path) -> trio.SocketStream:
     """Connect to a node's local socket. Raises `OSError` if no node answers."""
     connection = await trio.to_thread.run_sync(local_socket.connect, path, START_TIMEOUT_S)

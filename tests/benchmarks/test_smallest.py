@@ -71,7 +71,6 @@ CASES = {
     "integer_attention": ("{texts} {tiny} --tokens 16", {}),
     "iq_formats": ("{directory} {llama_bench} IQ2_XXS", {"LAYERS": 1, "TURNS": 1}),
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
-    "model_names": ("12", {"ROUNDS": 1}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
     "one_way": ("--rate 200mbit", {"ROUNDS": 1}),
     "pipeline_limit": ("{bundled} --turns 1", {"ROWS": {"2 responses": (4, 2, 2)}}),

@@ -13,7 +13,6 @@ import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -31,13 +30,13 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import names_of, reserve_bytes
 from meshmoe.engine.engine import Engine, open_engine
-from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.speculative import AUTO, OFF
 from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth
-from meshmoe.lab.bench.cpu.decode import resident_pool, token_bytes
+from meshmoe.lab.bench.cpu.decode import decode_rate, resident_pool, timed_tokens, token_bytes
 from meshmoe.lab.bench.gpu.measure import differences, kv_cache_bytes, model_differences
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu, replayed_drafts
 from meshmoe.lab.bench.llama_bench import BestSpeed, LlamaRunner, RowName
@@ -193,7 +192,6 @@ class _Trial:
         self._theirs = theirs
         self._rng = random.Random(1)
         self._ours = dict[RowName, float]()
-        self._generated = list[int]()
 
     async def row(self, what: str, texts: int, tokens: int) -> KernelFigure:
         """Measure one case."""
@@ -204,14 +202,16 @@ class _Trial:
         # A long prompt takes a CPU minutes, so its decode repeats cached ones. That would flatter a GPU's expert cache.
         salt = uuid4().hex if what == "write" and not model.gpus else ""
         sampling = SAMPLING.get(what, SamplingParams())
-        write = self._replay if what == "replayed" else partial(self._write, sampling, salt=salt)
         # Random weights repeat themselves, so drafts would be right far more often than for a real model.
         self._engine.backend.drafts = AUTO if what in ("read", "drafts") else OFF
         prompts = list[list[int]]()
         for turn in range(self._turns + 1):
             if not (salt and prompts):
                 prompts = [self._rng.choices(vocabulary, k=tokens) for _ in range(texts)]
-            times = await write(prompts, 1 if what == "read" else WRITTEN)
+            if what == "replayed":
+                times = await self._replay(prompts)
+            else:
+                times, _ = await timed_tokens(self._engine, sampling, prompts, 1 if what == "read" else WRITTEN, salt)
             if turn:  # the first pass of a new size includes one-time setup
                 firsts_s.append(max(own[0] for own in times))
                 rates.append(tokens / firsts_s[-1] if what == "read" else decode_rate(times))
@@ -229,60 +229,17 @@ class _Trial:
         case = self._name, what, texts, tokens
         return KernelFigure(*case, rate, there, median(firsts_s), theirs, greedy, self._threads, share)
 
-    async def _replay(self, prompts: list[list[int]], written: int) -> list[list[float]]:
-        """Like `_write`, for one request whose drafts are right where a real model's were in prose."""
+    async def _replay(self, prompts: list[list[int]]) -> list[list[float]]:
+        """Time one request whose drafts are right where a real model's were in prose."""
         backend = self._engine.backend
         backend.drafts = OFF
-        await self._write(SamplingParams(), prompts, written)
-        expected = self._generated
+        _, expected = await timed_tokens(self._engine, SamplingParams(), prompts, WRITTEN)
         backend.drafts = AUTO
         with replayed_drafts(backend, prompts[0] + expected, HITS["prose"][0]):
-            times = await self._write(SamplingParams(), prompts, written)
-        if self._generated != expected:
+            times, generated = await timed_tokens(self._engine, SamplingParams(), prompts, WRITTEN)
+        if generated != expected:
             raise GpuError(f"{self._name}: the GPU generates other tokens with drafts than without")
         return times
-
-    async def _write(
-        self, how: SamplingParams, prompts: list[list[int]], written: int, salt: str = ""
-    ) -> list[list[float]]:
-        """Generate so many tokens for all prompts concurrently. Returns each token's arrival time in seconds."""
-        times, self._generated = await timed_tokens(self._engine, how, prompts, written, salt)
-        return times
-
-
-async def timed_tokens(
-    engine: Engine, how: SamplingParams, prompts: list[list[int]], written: int, salt: str = ""
-) -> tuple[list[list[float]], list[int]]:
-    """Run concurrent requests. Returns the seconds at which each one's tokens arrived, and all tokens.
-
-    Only calls with the same ``salt`` share a prefix cache.
-    """
-    sampling = msgspec.structs.replace(how, max_tokens=written, ignore_eos=True)
-    times = [list[float]() for _ in prompts]
-    generated = list[int]()
-    began_s = perf_counter()
-
-    async def write(prompt: list[int], own: list[float]) -> None:
-        # With a salt of its own, a repeated prompt is prefilled again, so that the MTP layer sees it.
-        request = GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling, cache_salt=salt or uuid4().hex)
-        async with engine.generate(request) as events:
-            async for event in events:
-                if isinstance(event, TokenEvent):
-                    own.append(perf_counter() - began_s)
-                    generated.append(event.token_id)
-
-    async with trio.open_nursery() as nursery:
-        for pair in zip(prompts, times, strict=True):
-            nursery.start_soon(write, *pair)
-    return times, generated
-
-
-def decode_rate(times: Sequence[Sequence[float]]) -> float:
-    """Compute tokens/s from token arrival times, from when all requests had started until all had finished."""
-    begin = max(own[0] for own in times)
-    end = max(own[-1] for own in times)
-    begin = begin if begin < end else 0.0
-    return sum(at > begin for own in times for at in own) / (end - begin)
 
 
 def measure_kernels(devices: list[Device], trial: KernelTrial, tell: Progress) -> KernelReport:

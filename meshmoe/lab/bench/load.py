@@ -67,7 +67,7 @@ class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
         tokens_per_s: The throughput from the first request to the last token.
         first_p50_ms: The median time to first token.
         first_p99_ms: The 99th percentile of the time to first token.
-        gap_p50_ms: The median inter-token latency. With background prompts, only gaps during them count.
+        gap_p50_ms: The median inter-token latency.
         gap_p99_ms: The 99th percentile of the inter-token latency.
         gap_max_ms: The maximum inter-token latency.
         token_ms: The time per token between a stream's first and last token, averaged over streams.
@@ -75,7 +75,7 @@ class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
         rounds_per_token: Layers per decoded token that waited for a peer. None for other servers.
         hit_ratio: The share of expert calls served by the node that got the request. None for other servers.
         accepted: The share of draft tokens that were accepted. None for other servers and without drafts.
-        tokens_per_pass: Decoded[Message] tokens per forward pass. None for other servers.
+        tokens_per_pass: Decoded tokens per forward pass. None for other servers.
         remote_wait_ms: The idle time spent waiting for peers per decoded token, including its share of the prefill.
         processor_ms: The servers' CPU time per token, including prefill. None if their processes are unknown.
         wire_bytes: Bytes on the links per token, counting whole packets and including prompts, gossip and
@@ -136,7 +136,7 @@ def summarise(
         loop_late_p99_ms=loop_late_p99_ms,
         processor_ms=1e3 * processor_s / tokens if processor_s is not None and tokens else None,
         wire_bytes=wire_bytes / tokens if wire_bytes is not None and tokens else None,
-        **msgspec.structs.asdict(_reported(whole)),
+        **_reported(whole),
     )
 
 
@@ -156,17 +156,8 @@ def _token_ms(answer: StreamedAnswer) -> float:
     return 1e3 * (answer.arrivals_s[-1] - answer.arrivals_s[0]) / (len(answer.arrivals_s) - 1)
 
 
-class _Reported(msgspec.Struct, frozen=True):
-    """The request statistics that meshmoe nodes report. `LoadFigure` describes the fields."""
-
-    rounds_per_token: float | None = None
-    hit_ratio: float | None = None
-    remote_wait_ms: float | None = None
-    accepted: float | None = None
-    tokens_per_pass: float | None = None
-
-
-def _reported(answers: Sequence[StreamedAnswer]) -> _Reported:
+def _reported(answers: Sequence[StreamedAnswer]) -> dict[str, float | None]:
+    """Return the fields of `LoadFigure` that come from the statistics which meshmoe nodes report."""
     reports = [answer.report for answer in answers if answer.report]
 
     def total(name: str) -> float:
@@ -174,17 +165,17 @@ def _reported(answers: Sequence[StreamedAnswer]) -> _Reported:
 
     tokens = sum(report["decode_tokens"] for report in reports)
     if not tokens:
-        return _Reported()
+        return {}
     local = total("expert_calls_local")
     remote = total("expert_calls_remote")
     drafted = total("drafted_tokens")
-    return _Reported(
-        rounds_per_token=total("decode_rounds") / tokens,
-        hit_ratio=local / max(1.0, local + remote),
-        remote_wait_ms=1e3 * total("remote_wait_s") / tokens,
-        accepted=total("accepted_tokens") / drafted if drafted else None,
-        tokens_per_pass=tokens / max(1.0, total("decode_steps")),
-    )
+    return {
+        "rounds_per_token": total("decode_rounds") / tokens,
+        "hit_ratio": local / max(1.0, local + remote),
+        "remote_wait_ms": 1e3 * total("remote_wait_s") / tokens,
+        "accepted": total("accepted_tokens") / drafted if drafted else None,
+        "tokens_per_pass": tokens / max(1.0, total("decode_steps")),
+    }
 
 
 class MeshFigure(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 import click
 import msgspec
@@ -17,10 +17,16 @@ def show_progress(words: str) -> None:
     click.echo(words, err=True)
 
 
-def show_figures(figures: object, table: str, as_json: bool, note: str = "", **totals: object) -> None:
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
+    lines = ["| " + " | ".join(header) + " |", "|" + "---|" * len(header)]
+    return "\n".join([*lines, *("| " + " | ".join(row) + " |" for row in rows)])
+
+
+def show_figures(figures: object, text: str, as_json: bool, note: str = "", **totals: object) -> None:
     """Print the machine's load with either the figures and totals as JSON, or their table and a note's lines."""
     load = psutil.getloadavg()
     if as_json:
         click.echo(msgspec.json.encode({"load": load, "figures": figures, **totals}).decode())
     else:
-        click.echo(f"{table}\n\n{note}load of this machine: {', '.join(f'{one:.1f}' for one in load)}")
+        click.echo(f"{text}\n\n{note}load of this machine: {', '.join(f'{one:.1f}' for one in load)}")

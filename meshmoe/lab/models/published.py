@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from math import exp, prod
 from pathlib import Path
 from statistics import median
@@ -23,10 +23,10 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.models import packers
 from meshmoe.lab.models.tiny import byte_tokenizer, randomize
 from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers
@@ -189,9 +189,7 @@ def _stacked(module: str, parameters: dict[str, nn.Parameter], pack: _Pack) -> d
 def _compare(directory: Path, reference: Any) -> str:
     checkpoint = Checkpoint.open(directory)
     model = load_model(checkpoint, torch.float32)
-    pool = ExpertPool(1 << 32)
-    for expert in model.experts:
-        pool.add(expert, model.load_expert(checkpoint, expert))
+    pool = resident_pool(model, checkpoint)
 
     async def generate() -> list[tuple[int, float]]:
         async with open_engine(model, pool) as engine:
@@ -216,18 +214,13 @@ async def _first_token(engine: Engine, prompt: tuple[int, ...]) -> tuple[int, fl
     raise AssertionError("no token")
 
 
-def outcomes(names: list[str]) -> Iterator[Outcome]:
-    """Try the repositories whose names contain one of `names`, or all of them if it is empty."""
-    for name in published():
-        if not names or any(part.lower() in name.lower() for part in names):
-            yield try_published(name)
-
-
 def main() -> None:
-    """Print a table of results. Exits with 1 if any model generates wrong tokens."""
+    """Try the repositories whose names contain an argument, or all. Exits with 1 if any generates wrong tokens."""
+    parts = [part.lower() for part in sys.argv[1:]] or [""]
+    names = [name for name in published() if any(part in name.lower() for part in parts)]
     wrong = False
     sys.stdout.write("| repository | `model_type` | stored in | serves |\n|---|---|---|---|\n")
-    for found in outcomes(sys.argv[1:]):
+    for found in map(try_published, names):
         wrong = wrong or found.result.startswith("wrong tokens")
         sys.stdout.write(f"| {found.name} | `{found.model_type}` | {found.stored} | {found.result} |\n")
         sys.stdout.flush()

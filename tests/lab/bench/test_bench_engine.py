@@ -12,8 +12,8 @@ from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.calls import _two_nodes, measure_calls
-from meshmoe.lab.bench.cpu.decode import token_bytes
-from meshmoe.lab.bench.kernels import KernelTrial, _parts, decode_rate, parse_row
+from meshmoe.lab.bench.cpu.decode import decode_rate, token_bytes
+from meshmoe.lab.bench.kernels import KernelTrial, _parts, parse_row
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 

@@ -33,7 +33,6 @@ _OWN_ROWS = {"offload": 4096, "backends": 256, "calls": 1000}
 """The rows that set up an engine of their own, and the default size of each."""
 
 _OFFLOAD_RESPONSE_TOKENS = 128
-_BACKENDS_PROMPT_TOKENS = 16
 
 
 @click.command()
@@ -188,17 +187,14 @@ def _offload(
 
     sizes = options["context"], tokens, _OFFLOAD_RESPONSE_TOKENS
     offload = OffloadTrial(model, options["routing"], vram_bytes, *sizes, max(trial.threads), trial.turns)
-    return measure_offload(lambda: gpu, offload, tell)
+    return measure_offload(gpu, offload, tell)
 
 
 def _backends(model: Path, tokens: int, device: str, turns: int, tell: Progress) -> object:
-    from meshmoe.lab.bench.cpu.decode import decode_table, measure_decode
+    from meshmoe.lab.bench.cpu.decode import measure_decode
 
-    context = _BACKENDS_PROMPT_TOKENS
-    figure = measure_decode(
-        model, None, tokens=tokens, context=context, turns=turns, progress=show_progress, device=device
-    )
-    tell(decode_table([figure]))
+    figure = measure_decode(model, tokens, turns, device)
+    tell(str(figure))
     return figure
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 
@@ -12,27 +11,6 @@ from meshmoe.model.formats.tensors import aligned_buffer
 from meshmoe.native.library import library
 
 READ_BYTES = 256 << 20
-
-
-def readers(size_bytes: int = READ_BYTES) -> dict[str, Callable[[], float]]:
-    """Return several methods of reading ``size_bytes`` of memory on one thread. Each call measures bytes/s once.
-
-    The fastest of them defines the read bandwidth.
-    """
-    memory = aligned_buffer(size_bytes).view(torch.float32).fill_(1)
-    whole = memory.view(-1, 1 << 16)
-
-    def by_library() -> float:
-        began = perf_counter()
-        library().meshmoe_finite(memory.data_ptr(), memory.numel())
-        return memory.nbytes / (perf_counter() - began)
-
-    def by_torch() -> float:
-        began = perf_counter()
-        whole.sum(1)
-        return memory.nbytes / (perf_counter() - began)
-
-    return {"read, library": by_library, "read, torch": by_torch}
 
 
 def read_bandwidth(threads: int) -> float:

@@ -1,26 +1,29 @@
-"""The row ``backends`` of ``meshmoe bench kernels``: decode on both backends, against the roofline."""
+"""Times an engine's requests. The row ``backends`` of ``meshmoe bench kernels`` does so on both backends."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
-from typing import Any
+from time import perf_counter
+from uuid import uuid4
 
 import msgspec
-import torch
 import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, open_engine
-from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
+from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.limits import EngineLimits
-from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
+from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.bench.cpu.bandwidth import readers
-from meshmoe.lab.bench.output import Progress
+from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth
+from meshmoe.lab.bench.output import show_progress, table
 from meshmoe.model.checkpoint import Checkpoint
+
+_PROMPT_TOKENS = 16
 
 
 class DecodeFigure(msgspec.Struct, frozen=True):
@@ -34,7 +37,7 @@ class DecodeFigure(msgspec.Struct, frozen=True):
         lean: The median tokens/s of the native backend, or None if it does not support the family.
         generic: The median tokens/s of the transformers backend.
         token_bytes: The bytes of weights read per token.
-        read: The memory read bandwidth during the same turns, in bytes/s.
+        read: The memory's read bandwidth, in bytes/s.
         agree: The number of generated tokens before the two backends first differ.
         compared: The number of tokens that both backends generated.
     """
@@ -50,87 +53,60 @@ class DecodeFigure(msgspec.Struct, frozen=True):
     agree: int
     compared: int
 
-    @property
-    def roofline(self) -> float:
-        """The tokens/s that would be reached if only reading the weights took time."""
-        return self.read / self.token_bytes
+    def __str__(self) -> str:
+        roofline = self.read / self.token_bytes  # the speed if only reading the weights took time
+        cells = {"model": self.model, "dtype": self.dtype, "context": str(self.context)}
+        cells["transformers, tok/s"] = f"{self.generic:,.1f}"
+        cells["roofline, tok/s"] = f"{roofline:,.0f}"
+        if self.lean is not None:
+            cells["native, tok/s"] = f"{self.lean:,.1f}"
+            cells["native / transformers"] = f"{self.lean / self.generic:.1f}"
+            cells["native / roofline"] = f"{self.lean / roofline:.2f}"
+            cells["same tokens"] = f"{self.agree} of {self.compared}"
+        return table(list(cells), [list(cells.values())])
 
 
-def measure_decode(
-    directory: Path,
-    dtype: torch.dtype | None,
-    *,
-    tokens: int,
-    context: int,
-    turns: int,
-    progress: Progress,
-    device: str = "cpu",
-) -> DecodeFigure:
-    """Measure one model.
+def measure_decode(directory: Path, tokens: int, turns: int, device: str) -> DecodeFigure:
+    """Measure one model on both backends, in turns.
 
     Args:
         directory: A checkpoint.
-        dtype: The compute dtype, or None for the checkpoint's own.
         tokens: Tokens to generate per turn. The slower transformers backend generates a quarter as many.
-        context: The prompt length in tokens.
         turns: The number of turns to take the median over.
-        progress: Receives progress messages.
         device: The native backend's device, see `load_model`. The roofline always refers to host memory.
     """
     checkpoint = Checkpoint.open(directory)
-    progress("loading")
-    models: dict[Decode, LoadedModel] = {}
-    for path in ("lean", "generic"):
-        lean = path == "lean"
-        model = load_model(checkpoint, dtype, "auto" if lean else "generic", device if lean else None)
-        if path == "generic" or model.native is not None:
-            models[path] = model
-    generic = models["generic"]
+    show_progress("loading")
+    lean = load_model(checkpoint, device=device)
+    generic = load_model(checkpoint, decode="generic")
     pool = resident_pool(generic, checkpoint)
-    prompt = tuple(3 + 7 * i % min(250, generic.vocabulary_size - 3) for i in range(context))
-    rates, texts, read = trio.run(_in_turns, models, pool, prompt, tokens, turns, progress)
-    one = texts["generic"]
-    other = texts.get("lean", [])
-    agree = next((i for i, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), len(one))
+    prompt = [3 + 7 * at % min(250, generic.vocabulary_size - 3) for at in range(_PROMPT_TOKENS)]
+
+    async def generate(model: LoadedModel, count: int, rates: list[float]) -> list[int]:
+        async with open_engine(model, pool, limits=EngineLimits(drafts=OFF)) as engine:
+            times, ids = await timed_tokens(engine, SamplingParams(), [prompt], count)
+        rates.append(decode_rate(times))
+        return ids
+
+    lean_rates: list[float] = []
+    generic_rates: list[float] = []
+    for turn in range(turns + 1):
+        show_progress(f"turn {turn} of {turns}" if turn else "warming up")
+        lean_ids = [] if lean.native is None else trio.run(generate, lean, tokens, lean_rates)
+        generic_ids = trio.run(generate, generic, max(2, tokens // 4), generic_rates)
+    equal = [ours == theirs for ours, theirs in zip(lean_ids, generic_ids, strict=False)]
     return DecodeFigure(
         model=directory.name,
         dtype=str(generic.dtype).removeprefix("torch."),
         tokens=tokens,
-        context=context,
-        lean=median(rates["lean"]) if "lean" in rates else None,
-        generic=median(rates["generic"]),
+        context=_PROMPT_TOKENS,
+        lean=median(lean_rates[1:]) if lean_rates else None,
+        generic=median(generic_rates[1:]),
         token_bytes=token_bytes(generic),
-        read=read,
-        agree=agree if other else 0,
-        compared=min(len(one), len(other)),
+        read=read_bandwidth(1),
+        agree=len(equal) if all(equal) else equal.index(False),
+        compared=len(equal),
     )
-
-
-async def _in_turns(
-    models: dict[Decode, LoadedModel],
-    pool: ExpertPool,
-    prompt: tuple[int, ...],
-    tokens: int,
-    turns: int,
-    progress: Progress,
-) -> tuple[dict[Decode, list[float]], dict[Decode, list[int]], float]:
-    read = readers()
-    rates: dict[Decode, list[float]] = {path: [] for path in models}
-    texts: dict[Decode, list[int]] = {}
-    bandwidths: dict[str, list[float]] = {name: [] for name in read}
-    for turn in range(turns + 1):
-        progress(f"turn {turn} of {turns}" if turn else "warming up")
-        for path, model in models.items():
-            async with open_engine(model, pool, limits=EngineLimits(drafts=OFF)) as engine:
-                count = tokens if path == "lean" else max(2, tokens // 4)
-                texts[path], stats = await write_text(engine, prompt, count)
-            if turn:
-                rates[path].append(stats.decode_tokens / stats.decode_s)
-        for name, measure in read.items():
-            figure = measure()
-            if turn:
-                bandwidths[name].append(figure)
-    return rates, texts, max(median(figures) for figures in bandwidths.values())
 
 
 def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
@@ -143,21 +119,39 @@ def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
     return pool
 
 
-async def write_text(
-    engine: Engine, prompt: tuple[int, ...], tokens: int, **sampling: Any
-) -> tuple[list[int], GenerationStats]:
-    """Generate ``tokens`` tokens, greedily unless ``sampling`` differs. Returns them with the statistics."""
-    request = GenerationRequest(
-        prompt_ids=prompt, sampling=SamplingParams(max_tokens=tokens, ignore_eos=True, **sampling)
-    )
-    ids: list[int] = []
-    async with engine.generate(request) as events:
-        async for event in events:
-            if isinstance(event, TokenEvent):
-                ids.append(event.token_id)
-            elif isinstance(event, FinishEvent):
-                return ids, event.stats
-    raise AssertionError("no finish event")
+async def timed_tokens(
+    engine: Engine, how: SamplingParams, prompts: list[list[int]], written: int, salt: str = ""
+) -> tuple[list[list[float]], list[int]]:
+    """Run concurrent requests. Returns the seconds at which each one's tokens arrived, and all tokens.
+
+    Only calls with the same ``salt`` share a prefix cache.
+    """
+    sampling = msgspec.structs.replace(how, max_tokens=written, ignore_eos=True)
+    times = [list[float]() for _ in prompts]
+    generated = list[int]()
+    began_s = perf_counter()
+
+    async def write(prompt: list[int], own: list[float]) -> None:
+        # With a salt of its own, a repeated prompt is prefilled again, so that the MTP layer sees it.
+        request = GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling, cache_salt=salt or uuid4().hex)
+        async with engine.generate(request) as events:
+            async for event in events:
+                if isinstance(event, TokenEvent):
+                    own.append(perf_counter() - began_s)
+                    generated.append(event.token_id)
+
+    async with trio.open_nursery() as nursery:
+        for pair in zip(prompts, times, strict=True):
+            nursery.start_soon(write, *pair)
+    return times, generated
+
+
+def decode_rate(times: Sequence[Sequence[float]]) -> float:
+    """Compute tokens/s from token arrival times, from when all requests had started until all had finished."""
+    begin = max(own[0] for own in times)
+    end = max(own[-1] for own in times)
+    begin = begin if begin < end else 0.0
+    return sum(at > begin for own in times for at in own) / (end - begin)
 
 
 def token_bytes(model: LoadedModel) -> int:
@@ -173,27 +167,3 @@ def token_bytes(model: LoadedModel) -> int:
     if embedding.data_ptr() != head.data_ptr():
         del trunk[embedding.data_ptr()]
     return sum(trunk.values()) + experts
-
-
-def decode_table(figures: list[DecodeFigure]) -> str:
-    """Format the results as a Markdown table."""
-    columns = (
-        "native, tok/s",
-        "transformers, tok/s",
-        "native / transformers",
-        "roofline, tok/s",
-        "native / roofline",
-        "same tokens",
-    )
-    lines = [f"| model | dtype | context | {' | '.join(columns)} |", "|---" * (3 + len(columns)) + "|"]
-    for f in figures:
-        head = f"| {f.model} | {f.dtype} | {f.context} "
-        roof = f"{f.roofline:,.0f}"
-        if f.lean is None:
-            lines.append(f"{head}| | {f.generic:,.1f} | | {roof} | | |")
-        else:
-            lines.append(
-                f"{head}| {f.lean:,.1f} | {f.generic:,.1f} | {f.lean / f.generic:.1f} | {roof} "
-                f"| {f.lean / f.roofline:.2f} | {f.agree} of {f.compared} |"
-            )
-    return "\n".join(lines)

@@ -9,7 +9,7 @@ The experts are mapped from files, and pinned if the RAM holds them, as in a nod
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
@@ -35,8 +35,8 @@ from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.bench.cpu.decode import resident_pool
-from meshmoe.lab.bench.kernels import as_in_a_node, decode_rate, timed_tokens
+from meshmoe.lab.bench.cpu.decode import decode_rate, resident_pool, timed_tokens
+from meshmoe.lab.bench.kernels import as_in_a_node
 from meshmoe.lab.bench.output import Progress
 from meshmoe.memory.division import MEMORY_SHARE
 from meshmoe.model.checkpoint import Checkpoint
@@ -242,7 +242,7 @@ def _require_fit(model: LoadedModel, trial: OffloadTrial) -> None:
         )
 
 
-def measure_offload(open_gpu: Callable[[], Device], trial: OffloadTrial, tell: Progress) -> list[OffloadFigure]:
+def measure_offload(device: Device, trial: OffloadTrial, tell: Progress) -> list[OffloadFigure]:
     """Measure one GPU, and report each figure as soon as it is known.
 
     Raises:
@@ -251,7 +251,6 @@ def measure_offload(open_gpu: Callable[[], Device], trial: OffloadTrial, tell: P
         CheckpointError: The model cannot be loaded.
     """
     load_exchanges(trial.routing)
-    device = open_gpu()
     checkpoint = Checkpoint.open(trial.model)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=cache_dir(), ignore_cleanup_errors=True)))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import click
 import msgspec
@@ -19,7 +20,7 @@ import trio
 from meshmoe.core.errors import PeerError
 from meshmoe.core.tcp import connect_failure
 from meshmoe.core.token import parse_address
-from meshmoe.lab.bench.placement.tables import table
+from meshmoe.lab.bench.output import table
 
 PORT = 7340
 _CALL_BYTES = 2048
@@ -56,29 +57,20 @@ class LinkFigures(msgspec.Struct):
     rate_in_bytes_per_s: float
 
 
-async def serve_links(
-    host: str, port: int, ready: Callable[[int], None] = lambda _port: None, handled: Callable[[], None] = lambda: None
-) -> None:
+async def serve_links(host: str, port: int, ready: Callable[[int], None]) -> None:
     """Answer measurements until cancelled.
 
     Args:
         host: The address to listen on.
         port: The port to listen on. 0 picks a free one.
         ready: Called with the port once it is listening.
-        handled: Called after each client has been served.
     """
     turn = trio.Lock()
 
     async def visit(stream: trio.SocketStream) -> None:
-        try:
-            async with turn:
-                with trio.move_on_after(_VISIT_S_MAX):
-                    await _visit(stream)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass
-        finally:
-            await trio.aclose_forcefully(stream)
-            handled()
+        async with turn:  # trio closes the stream when this returns.
+            with trio.move_on_after(_VISIT_S_MAX), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await _visit(stream)
 
     listeners = await trio.open_tcp_listeners(port, host=host, backlog=4)
     ready(listeners[0].socket.getsockname()[1])

@@ -71,7 +71,7 @@ def run_mesh(
     drafts: tuple[str, ...],
     policies: tuple[str, ...],
     trace: str,
-    swap: bool = False,
+    swap: bool,
 ) -> None:
     """Run ``meshmoe bench mesh``. Its ``--help`` describes the arguments."""
     for mode in drafts:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
+from meshmoe.lab.bench.output import table
 from meshmoe.lab.bench.placement.compare import Gap, Score
 from meshmoe.planning.forecast import OURS
 
@@ -65,9 +66,3 @@ def gap_table(gaps: Sequence[Gap]) -> str:
     """Format each policy's time relative to the best known placement."""
     rows = [[f"{gap.redundancy:g}", gap.policy, f"{gap.ratio:.3f}", f"{gap.best_ms:.2f}"] for gap in gaps]
     return table(["redundancy", "policy", "time / best known", "best known, ms/token"], rows)
-
-
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A Markdown table."""
-    lines = ["| " + " | ".join(header) + " |", "|" + "---|" * len(header)]
-    return "\n".join([*lines, *("| " + " | ".join(row) + " |" for row in rows)])

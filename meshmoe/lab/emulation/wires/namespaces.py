@@ -6,7 +6,6 @@ its parent was killed. If the owner itself is killed, the next run recognizes th
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 import subprocess
@@ -14,14 +13,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
+
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 
 DIRECTORY = Path("/run/netns")
 """The directory in which ``ip netns`` keeps namespaces."""
-
-_CLONE_NEWNET = 0x40000000
-_LIBC = ctypes.CDLL(None, use_errno=True) if system.name == "Linux" else None
 
 
 def require_namespaces(flag: str) -> None:
@@ -33,7 +31,7 @@ def require_namespaces(flag: str) -> None:
     Raises:
         ConfigError: A requirement is missing; the message names it.
     """
-    if _LIBC is None:
+    if system.name != "Linux":
         raise ConfigError(f"{flag} needs Linux: without it, links are emulated by the nodes themselves")
     if os.geteuid() != 0:
         raise ConfigError(f"{flag} needs root: without it, links are emulated by the nodes themselves")
@@ -66,20 +64,12 @@ def inside(namespace: str) -> Iterator[None]:
 
     Nothing may be awaited in the block.
     """
-    assert _LIBC is not None
     with Path("/proc/thread-self/ns/net").open() as before, (DIRECTORY / namespace).open() as there:
-        _enter(there.fileno())
+        os.setns(there, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            _enter(before.fileno())
-
-
-def _enter(descriptor: int) -> None:
-    assert _LIBC is not None
-    if _LIBC.setns(descriptor, _CLONE_NEWNET):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+            os.setns(before, os.CLONE_NEWNET)
 
 
 def exec_prefix(namespace: str) -> list[str]:
@@ -114,7 +104,7 @@ def remove_spaces(owner: int) -> None:
 
 def remove_leftovers() -> list[str]:
     """Remove the namespaces whose process has died; returns their names."""
-    left = [name for name, owner in _present() if not _lives(owner)]
+    left = [name for name, owner in _present() if not psutil.pid_exists(owner)]
     for name in left:
         ip("netns", "del", name, check=False)
     return left
@@ -125,13 +115,3 @@ def _present() -> list[tuple[str, int]]:
     with suppress(FileNotFoundError):  # no namespace has been created yet
         names = sorted(path.name for path in DIRECTORY.iterdir())
     return [(name, int(match[1])) for name in names if (match := _NAME.fullmatch(name))]
-
-
-def _lives(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True

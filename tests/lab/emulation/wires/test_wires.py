@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -188,6 +189,6 @@ def test_what_is_missing_is_said_in_one_line(monkeypatch):
     monkeypatch.setenv("PATH", "")
     with pytest.raises(ConfigError, match="needs the command `ip`"):
         require_namespaces("--links namespaces")
-    monkeypatch.setattr(namespaces, "_LIBC", None)
+    monkeypatch.setattr(namespaces, "system", SimpleNamespace(name="macOS"))
     with pytest.raises(ConfigError, match="needs Linux"):
         require_namespaces("--links namespaces")
