@@ -29,7 +29,9 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.served_model import ServedModel, switching_error, usable_context
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.vision import fetch_encoder
+from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.switch.preparing import failure
 from meshmoe.node.table.assembly import make_room, open_generator
 from meshmoe.node.table.dormant import DiskCheck, DormantModel, Share, publish_dormant, stored_entry
@@ -40,8 +42,10 @@ from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.memory import MemoryDriver
 from meshmoe.sharing.weights.rechecks import DamagedTrunkError
 from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.context import LastContext
+from meshmoe.status.schema import NodeStatus, TransferStatus
 
 logger = logging.getLogger(__name__)
 
@@ -53,10 +57,15 @@ _DISK_CHECK_EXPERTS_PER_S = 1000
 
 
 class Host(Protocol):
-    """The part of `meshmoe.node.node.Node` that a shared model is attached to."""
+    """The part of `meshmoe.node.node.Node` that follows the mesh's model, reports on it, and leaves."""
 
     settings: NodeSettings
     generation: int
+    began_s: float
+    reading: list[TransferStatus]
+    security: Security | None
+    usage: UsageBook
+    hand_over: HandOver | None
     shared: SharedDriver
     models: ModelRegistry
     memory: ModelMemory
@@ -66,6 +75,9 @@ class Host(Protocol):
     @property
     def is_stopping(self) -> bool:
         """Whether the node is about to stop."""
+
+    def status(self) -> NodeStatus:
+        """Return a snapshot of the node's status."""
 
     def announce(self) -> None:
         """Publish the node's state."""

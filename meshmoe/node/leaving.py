@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import Protocol
 
 import trio
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, StartAgainError, cause
 from meshmoe.library.dependents import Member, what_depends_on
-from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.attachment import Host
 from meshmoe.node.restart_file import write_restart_state
 from meshmoe.node.served_model import leaving_error
-from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.node.switch.handing_over import HandOver
-from meshmoe.node.table.shared import SharedDriver
-from meshmoe.state.settings import NodeSettings
-from meshmoe.status.schema import LeaveProgress, NodeStatus
+from meshmoe.status.schema import LeaveProgress
 
 _HANDOVER_TIMEOUT_S = 600.0
 """Maximum time for a leaving node to hand over its experts: 30 GiB at 1 Gbit/s. Custody gives up much earlier if no
@@ -33,30 +28,7 @@ type StartCheck = Callable[[], Awaitable[str]]
 """Raises `MeshmoeError` if the node would not start again. Returns a warning for the user, or an empty string."""
 
 
-class _Node(Protocol):
-    """The part of `meshmoe.node.node.Node` that leaves."""
-
-    settings: NodeSettings
-    switcher: SwitchDriver
-    shared: SharedDriver
-    models: ModelRegistry
-    hand_over: HandOver | None
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether the node is about to stop."""
-
-    def status(self) -> NodeStatus:
-        """Return a snapshot of the node's status."""
-
-    def announce(self) -> None:
-        """Publish the node's state."""
-
-    def stop(self, failure: BaseException | None = None) -> None:
-        """Stop the node at once."""
-
-
-async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
+async def leave(node: Host, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
     """Leave the mesh and stop the node, and yield the progress. A node that ``restarts`` keeps its weights."""
     if not restarts and _must_wake(node) and (current := node.shared.current()) is not None:
         yield LeaveProgress(0, 0, f"waking {current.name}, to hand its weights over")
@@ -64,7 +36,7 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
             await node.shared.wake_all()
     loss = what_depends_on(Member(node.status(), node.settings.node))
     node.shared.is_leaving = True
-    node.switcher.pause()
+    node.shared.switcher.pause()
     node.announce()
     node.shared.update()
     if loss and not restarts:
@@ -91,7 +63,7 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
     node.stop(StartAgainError("restarting, as requested") if restarts else None)
 
 
-async def restart(node: _Node, check_start: StartCheck | None, cancelled: trio.Event) -> AsyncGenerator[LeaveProgress]:
+async def restart(node: Host, check_start: StartCheck | None, cancelled: trio.Event) -> AsyncGenerator[LeaveProgress]:
     """Check the next start, serve until no request runs, and then `leave` for a restart.
 
     The node stays a full member until then, because its peers do not plan while it restarts.
@@ -147,7 +119,7 @@ async def _check_unless_cancelled(check_start: StartCheck | None, cancelled: tri
     return warning
 
 
-def _must_wake(node: _Node) -> bool:
+def _must_wake(node: Host) -> bool:
     """Return whether the model sleeps, and peers may need weights that only this node has."""
     peers = node.shared.network.peers.serving().values() if node.shared.network is not None else ()
     is_stored = any(view.info is not None and view.info.stores_model for view in peers)

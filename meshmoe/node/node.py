@@ -357,11 +357,11 @@ class Node:
 
         The status, ``/health`` and ``meshmoe doctor`` report this, and a request gets the same error.
         """
-        return summary.refusal(self)
+        return self.models.departure() or self.shared.refusal()
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
-        return summary.status_of(self)
+        return summary.status_of(self, self.refusal(), self.join_token())
 
     def join_token(self) -> str:
         """Return the ``--peer`` value for other nodes: a token, or an address if insecure. Empty until there is one."""

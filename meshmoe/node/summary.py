@@ -1,60 +1,29 @@
-"""Says whether a node would serve a request, and takes the snapshot of its status."""
+"""Takes the snapshot of a node's status."""
 
 from __future__ import annotations
 
 import time
-from typing import Protocol
 
 from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.mesh.table.events import SharedModel
-from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.attachment import Host
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
-from meshmoe.node.serving.key_usage import UsageBook
-from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.waiting import add_turn_needs
-from meshmoe.node.table.shared import SharedDriver
 from meshmoe.state.phase import Phase
-from meshmoe.state.security import Security
-from meshmoe.state.settings import NodeSettings, rss_bytes
-from meshmoe.status.schema import NodeStatus, ServingStatus, TransferStatus
+from meshmoe.state.settings import rss_bytes
+from meshmoe.status.schema import NodeStatus, ServingStatus
 from meshmoe.status.slowdowns import find_slowdowns
 
 
-class _Node(Protocol):
-    """The part of `meshmoe.node.node.Node` that its status describes."""
-
-    settings: NodeSettings
-    generation: int
-    began_s: float
-    reading: list[TransferStatus]
-    security: Security | None
-    usage: UsageBook
-    switcher: SwitchDriver
-    shared: SharedDriver
-    models: ModelRegistry
-
-    def join_token(self) -> str:
-        """Return the ``--peer`` value for other nodes."""
-
-
-def refusal(node: _Node) -> MeshmoeError | None:
-    """Return why a node does not serve now, or None if it does. Waking a model and taking turns are no reason."""
-    if (departure := node.models.departure()) is not None:
-        return departure
-    return node.shared.refusal()
-
-
-def status_of(node: _Node) -> NodeStatus:
-    """Return a snapshot of a node's status."""
-    problem = refusal(node)
+def status_of(node: Host, problem: MeshmoeError | None, word: str) -> NodeStatus:
+    """Return a snapshot of a node's status. ``problem`` is its refusal, if any, and ``word`` its join token."""
     shared = node.shared
     network = shared.network
     worker = shared.worker
     source = shared.source
     is_asleep = shared.is_resting and shared.is_asleep
     security = node.security
-    word = node.join_token()
     known = security.member_list if security is not None else None
     status = NodeStatus(
         node=node.settings.node,
@@ -85,7 +54,7 @@ def status_of(node: _Node) -> NodeStatus:
             status = with_worker(status, network, worker, problem)
         elif (dormant := shared.dormant) is not None:
             add_needs(status, network, dormant.availability, dormant.on_disk, {})
-        add_turn_needs(status.peers, node.switcher.ledger.waiting_models, network.gossip.view.nodes)
+        add_turn_needs(status.peers, shared.switcher.ledger.waiting_models, network.gossip.view.nodes)
     if status.model is not None and worker is not None and (backend := worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
     for model in status.shared_models:

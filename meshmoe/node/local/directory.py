@@ -44,7 +44,7 @@ from meshmoe.status.schema import SharedModelStatus
 
 
 class Host(Protocol):
-    """The node, as its registry sees it."""
+    """The node, as its local models see it."""
 
     settings: NodeSettings
 

@@ -23,17 +23,15 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.gossip.values import LocalModelInfo, ModelOffer
 from meshmoe.mesh.table.events import Request
 from meshmoe.model.kinds import ModelKind
-from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.local.assignments import Assignments, Copy, Prompt
 from meshmoe.node.local.catalog import CatalogEntry, Weights
+from meshmoe.node.local.directory import Host
 from meshmoe.node.local.forwarding import Forwarding
 from meshmoe.node.local.identity import identity_of, revision_of
 from meshmoe.node.local.ranking import Attempt, Failure, Failures, Holder, Reference, rank
 from meshmoe.node.local.references import References
 from meshmoe.node.table.driver import TableDriver
-from meshmoe.node.worker import Worker
-from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, RequestHead
 
 logger = logging.getLogger(__name__)
@@ -66,24 +64,6 @@ class _Registry(Protocol):
 
     def in_use(self) -> list[CatalogEntry]:
         """List the local models that have been asked for since their weights were loaded."""
-
-
-class _Host(Protocol):
-    """The part of the node that spreading uses."""
-
-    settings: NodeSettings
-
-    @property
-    def network(self) -> Network | None:
-        """Its connections."""
-
-    @property
-    def worker(self) -> Worker | None:
-        """The components of the mesh's model."""
-
-    @property
-    def phase(self) -> str:
-        """What it is doing."""
 
 
 class CannotStandInError(NotReadyError):
@@ -133,7 +113,7 @@ class _Traffic:
 class Spreading:
     """Both ends of spreading: the node that the client talks to, and the peer that lends its copy."""
 
-    def __init__(self, registry: _Registry, host: _Host, nursery: trio.Nursery) -> None:
+    def __init__(self, registry: _Registry, host: Host, nursery: trio.Nursery) -> None:
         """Peers are asked to load models in ``nursery``."""
         self._registry = registry
         self._host = host
