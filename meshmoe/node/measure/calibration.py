@@ -15,9 +15,9 @@ import math
 import random
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
-from contextlib import suppress
-from itertools import islice, pairwise
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import cycle, islice, pairwise
 from statistics import median
 from typing import NamedTuple
 
@@ -291,22 +291,45 @@ def _compute_run(job: Job, engine: Engine, run: range) -> float:
 
     It is infinite if the layers are not whole. Their trunk may have been released, and must not be loaded again.
     """
-    parts = engine.backend
-    sizes = engine.backend.sizes
-    batch = parts.batch(job)
-    sequence = parts.sequence()
-    took_s = list[float]()
-    batch.alone = True
-    try:
-        with parts.measuring():
-            for token in range(TOKENS):
-                if not set(run) <= set(whole_run(engine)):
-                    return math.inf
-                hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts
-                row = Row(sequence, token % sizes.vocabulary, GenerationStats(), logits=False)
-                batch.compute_layers([row], run.start, run.stop, [hidden])
-                took_s.append(batch.computed_s / len(run))
-    finally:
-        batch.close()
-        sequence.close()
+    took_s = []
+    with trial_passes(job, engine, run) as compute:
+        for _ in range(TOKENS):
+            if not set(run) <= set(whole_run(engine)):
+                return math.inf
+            took_s.append(compute(1) / len(run))
     return median(took_s)
+
+
+@contextmanager
+def trial_passes(
+    job: Job, engine: Engine, layers: range, count: int = 1, *, logit_rows: int = 0, alone: bool = True
+) -> Iterator[Callable[[int], float]]:
+    """Open ``count`` sequences that serve no request, for some resident layers. Runs on the compute thread.
+
+    Only the last ``logit_rows`` of a sequence in each pass get logits. For ``alone``, see `Batch`.
+
+    Yields:
+        A function that adds so many tokens to each sequence in one pass, and returns the seconds that the layers took.
+    """
+    backend = engine.backend
+    sizes = backend.sizes
+    stats = GenerationStats()
+    tokens = cycle(range(sizes.vocabulary))
+
+    def compute(length: int) -> float:
+        rows = [
+            Row(sequence, next(tokens), stats, logits=length - at <= logit_rows)
+            for sequence in sequences
+            for at in range(length)
+        ]
+        # The input is random, so that each token uses other experts.
+        hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if layers.start else []
+        batch.compute_layers(rows, layers.start, layers.stop, hidden)
+        return batch.computed_s
+
+    with ExitStack() as stack:
+        sequences = [stack.enter_context(closing(backend.sequence())) for _ in range(count)]
+        batch = stack.enter_context(closing(backend.batch(job)))
+        batch.alone = alone
+        with backend.measuring():
+            yield compute

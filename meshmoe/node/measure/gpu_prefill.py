@@ -11,17 +11,14 @@ import random
 from contextlib import suppress
 from typing import NamedTuple
 
-import torch
-
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError, Row
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
-from meshmoe.node.measure.calibration import whole_run
+from meshmoe.node.measure.calibration import trial_passes, whole_run
 
 _SIZES = (64, 256, 1024, 4096)
 
@@ -96,17 +93,5 @@ def _measure(job: Job, engine: Engine, model: ModelBytes) -> GpuPrefill:
 
 
 def _pass_s(job: Job, engine: Engine, layers: range, count: int) -> float:
-    sizes = engine.backend.sizes
-    batch = engine.backend.batch(job)
-    batch.alone = True
-    sequence = engine.backend.sequence()
-    stats = GenerationStats()
-    try:
-        rows = [Row(sequence, token % sizes.vocabulary, stats, logits=False) for token in range(count)]
-        hidden = [torch.randn(count, sizes.hidden).to(sizes.dtype)] if layers.start else []
-        with engine.backend.measuring():
-            batch.compute_layers(rows, layers.start, layers.stop, hidden)
-        return batch.computed_s
-    finally:
-        batch.close()
-        sequence.close()
+    with trial_passes(job, engine, layers) as compute:
+        return compute(count)

@@ -12,16 +12,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-import torch
 import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError, Row
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
-from meshmoe.node.measure.calibration import whole_run
+from meshmoe.node.measure.calibration import trial_passes, whole_run
 
 _log = logging.getLogger(__name__)
 
@@ -75,25 +73,7 @@ def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) ->
 
     Only layers that are fully resident are computed.
     """
-    backend = engine.backend
-    run = whole_run(engine)
-    stats = GenerationStats()
-    if not run:
-        return
-    batch = backend.batch(job)
-    sizes = backend.sizes
-    sequences = [backend.sequence() for _ in range(count)]
-    try:
-        for length in lengths:
-            rows = [
-                Row(sequence, (number + at) % sizes.vocabulary, stats, logits=length - at <= STEP_ROWS_MAX)
-                for number, sequence in enumerate(sequences)
-                for at in range(length)
-            ]
-            hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if run.start else []
-            with backend.measuring():
-                batch.compute_layers(rows, run.start, run.stop, hidden)
-    finally:
-        batch.close()
-        for sequence in sequences:
-            sequence.close()
+    if run := whole_run(engine):
+        with trial_passes(job, engine, run, count, logit_rows=STEP_ROWS_MAX, alone=False) as compute:
+            for length in lengths:
+                compute(length)
