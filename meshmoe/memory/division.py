@@ -74,19 +74,19 @@ def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes:
     return _mesh_of(needs, tuple(offers), other_bytes).division
 
 
-def memory_limits(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes: int = 0) -> MemoryLimits:
+def memory_limits(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> MemoryLimits:
     """Return the rule that limits each number of `divide_memory`, for the first node."""
-    mesh = _mesh_of(needs, tuple(offers), other_bytes)
+    mesh = _mesh_of(needs, tuple(offers), 0)
     return limits_of(mesh.machines, mesh.division.nodes, mesh.division.context_tokens, mesh.promised_tokens)
 
 
-def memory_on_routes(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes: int, share: float) -> NodeMemory:
+def memory_on_routes(needs: ModelNeeds, offers: Sequence[MemoryOffer], share: float) -> NodeMemory:
     """Return the first node's memory, if the routes give its GPUs this share of the layers.
 
     `divide_memory` says which GPUs have the memory to be pooled. Whether that is faster depends on the links, so the
     routes decide it. The KV cache follows them, and the context is the same either way or longer in the pool.
     """
-    mesh = _mesh_of(needs, tuple(offers), other_bytes)
+    mesh = _mesh_of(needs, tuple(offers), 0)
     own = mesh.division.nodes[0]
     if own.pooled_share == 1 or share <= own.pooled_share:
         return own

@@ -141,7 +141,7 @@ class MemoryDriver:
         self._can_page = can_page
         self._applied: NodeMemory | None = None
         self._applied_s = 0.0
-        self._routed_for: tuple[list[MemoryOffer], int] | None = None
+        self._routed_for: list[MemoryOffer] | None = None
         self._routed_share_max = 0.0
         self._has_held_context = False
 
@@ -251,26 +251,25 @@ class MemoryDriver:
         own_layers = local_layers(backend.pipelines) & layer_mask(0, count)
         return min(sum(share > 0 for share in shares) / len(shares), own_layers.bit_count() / count)
 
-    def _mesh(self) -> tuple[list[MemoryOffer], int]:
-        """Return the serving nodes' offers, this one's first, and the capacity of those that make none."""
+    def _offers(self) -> list[MemoryOffer]:
+        """Return the offers of the nodes that have loaded the model, this one's first."""
         if self._peers is None:
-            return [self.offer], 0
+            return [self.offer]
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]
-        offers = [self.offer, *(info.memory for info in infos if info.memory is not None)]
-        return offers, sum(info.capacity_bytes for info in infos if info.memory is None)
+        return [self.offer, *(info.memory for info in infos if info.memory is not None)]
 
     def _own_part(self) -> NodeMemory:
         """Return the memory function's answer for this node. The routes are one of its inputs."""
-        mesh = self._mesh()
-        return memory_on_routes(self._needs, *mesh, self._steady_share(mesh))
+        offers = self._offers()
+        return memory_on_routes(self._needs, offers, self._steady_share(offers))
 
-    def _steady_share(self, mesh: tuple[list[MemoryOffer], int]) -> float:
+    def _steady_share(self, offers: list[MemoryOffer]) -> float:
         """Return the largest `_routed_share` since this node's GPUs joined a pool in this mesh; 1 outside of one."""
-        if divide_memory(self._needs, *mesh).nodes[0].pooled_share == 1:
+        if divide_memory(self._needs, offers).nodes[0].pooled_share == 1:
             return 1.0
         share = self._routed_share()
-        if share == 1 or mesh != self._routed_for:
-            self._routed_for = mesh
+        if share == 1 or offers != self._routed_for:
+            self._routed_for = offers
             self._routed_share_max = 0.0
         if share < 1:
             # A larger cache makes the routes give this node fewer layers, so following them down would oscillate.
@@ -280,10 +279,10 @@ class MemoryDriver:
 
     def status(self) -> MemoryStatus:
         """Describe this node's part of the memory, and what limits each number."""
-        mesh = self._mesh()
-        division = divide_memory(self._needs, *mesh)
+        offers = self._offers()
+        division = divide_memory(self._needs, offers)
         own = division.nodes[0]
-        limits = memory_limits(self._needs, *mesh)._asdict()
+        limits = memory_limits(self._needs, offers)._asdict()
         present_tokens = min(self._engine.backend.tokens_max, self._needs.context.tokens_max)
         return MemoryStatus(
             context_tokens=present_tokens if self.lent_bytes else max(division.context_tokens, present_tokens),
@@ -296,5 +295,5 @@ class MemoryDriver:
 
     def expected_tokens(self) -> int:
         """Return the context that this node and its peers will have once the routes have settled; 0 without peers."""
-        offers, other_bytes = self._mesh()
-        return pipeline_tokens(self._needs, divide_memory(self._needs, offers, other_bytes)) if len(offers) > 1 else 0
+        offers = self._offers()
+        return pipeline_tokens(self._needs, divide_memory(self._needs, offers)) if len(offers) > 1 else 0
