@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,8 +25,6 @@ from meshmoe.mesh.placement.router import Router, Routes
 from meshmoe.routes.balance import RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.sharing.drivers.pass_budget import PassBudget
 from meshmoe.sharing.drivers.placement import PlacementDriver
-
-logger = logging.getLogger(__name__)
 
 _INTERVAL_S_MIN = 0.5
 """The shortest interval between two route computations."""
@@ -66,7 +63,6 @@ class PipelineRoutes:
         self._overhead_s = _BESIDES_S
         self._measured_since_s = -math.inf
         """Earlier steps ran with other routes, or while weights moved."""
-        self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
         self._own_overflow = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
@@ -110,8 +106,6 @@ class PipelineRoutes:
         if table.usual != self._backend.routes.usual:
             self._measured_since_s = perf_counter()
         self._backend.routes = table
-        if not self._placement.is_moving:  # Meanwhile, the routes change with nearly every layer that arrives.
-            self._log(table.usual, None if table.prefill is None else table.prefill.pipelines)
 
     def _table(self, mesh: MeshCosts, *, is_measured: bool) -> RouteTable:
         """Describe the router's choice to the engine. Its speeds count only once this node's own ``is_measured``."""
@@ -209,19 +203,6 @@ class PipelineRoutes:
         is_compared = len(offers) > 1 or ungrouped or router.prefill_bypasses_group
         return replace(table, offers=offers if is_compared else {}, ungrouped=ungrouped)
 
-    def _log(self, decode: tuple[Pipeline, ...], prefill: tuple[Pipeline, ...] | None) -> None:
-        """Log the routes that have changed. ``prefill`` is None if long prompts have no route of their own."""
-        last_decode, last_prefill = self._logged
-        self._logged = decode, prefill
-        if decode != last_decode:
-            logger.debug("layers computed elsewhere: %s", _described(decode) or "none")
-        if prefill == last_prefill:
-            return
-        if prefill is None:
-            logger.debug("long prompts take the same route as other requests")
-        else:
-            logger.debug("layers of long prompts computed elsewhere: %s", _described(prefill) or "none")
-
     def _measure_paging(self, routes: Routes, used_percent: int) -> None:
         """Correct the cost of paging, which depends on the system's page cache, from steps that no peer took part in.
 
@@ -302,9 +283,3 @@ def _offers(
         busiest = RouteLoad._make(map(max, zip(*(loads[node] for node in set(nodes)), strict=True)))
         offers[pipelines_of(home, nodes)] = RouteOffer(speed, busiest)
     return offers
-
-
-def _described(pipelines: Sequence[Pipeline]) -> str:
-    return ", ".join(
-        " then ".join(f"{span.begin}-{span.end - 1} at {span.node}" for span in pipeline) for pipeline in pipelines
-    )

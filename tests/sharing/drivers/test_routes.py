@@ -1,4 +1,4 @@
-"""A node uses each new route at once, logs only those on which it settles, and has the context of its best peer."""
+"""A node has the context of its best peer."""
 
 from dataclasses import replace
 from itertools import groupby
@@ -11,7 +11,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout
 from meshmoe.engine.routing.choice import History, Loads, choose
@@ -19,33 +18,11 @@ from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.gossip.values import Load, LongestRoute
-from meshmoe.sharing.drivers import routes
 from meshmoe.sharing.drivers.routes import PipelineRoutes
 from tests.mesh.placement.unequal_meshes import WHOLE, holding, machine, mesh_with
 
 LAYOUT = BlockLayout(range(len(WHOLE) + 1))
 """A page takes one byte."""
-
-
-def test_a_route_is_logged_once_and_only_after_the_weights_have_stopped_moving(caplog):
-    caplog.set_level("DEBUG", routes.logger.name)
-    placement = SimpleNamespace(peers=SimpleNamespace(node="a", serving=dict), is_moving=True)
-    backend = SimpleNamespace(sizes=SimpleNamespace(moe=[True] * 3), routes=RouteTable())
-    engine = SimpleNamespace(backend=backend, model=SimpleNamespace(native=None), is_computing=bool)
-    driver = PipelineRoutes(placement, engine)
-
-    def change(nodes):
-        driver._apply(RouteTable(usual=routes.pipelines_of("a", nodes)))
-
-    change("aab")
-    change("abb")
-    assert backend.routes.usual == ((LayerRange("b", 1, 3),),)
-    assert not caplog.messages
-
-    placement.is_moving = False
-    change("abb")
-    change("abb")
-    assert caplog.messages == ["layers computed elsewhere: 1-2 at b"]
 
 
 class Member(NamedTuple):
