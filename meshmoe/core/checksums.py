@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 from weakref import WeakValueDictionary
 
 from xxhash import xxh3_128
@@ -107,17 +107,8 @@ def checked(data: bytes) -> bytes | None:
     return content if xxh3_128(content).digest() == data[-CHECKSUM_BYTES:] else None
 
 
-def checksum_of(file: BinaryIO, size_bytes: int) -> bytes:
-    """Return the checksum of a file's next bytes, or of fewer if it ends before. Raises `OSError`."""
-    state = new_checksum()
-    while size_bytes > 0 and (chunk := file.read(min(size_bytes, _CHUNK_BYTES))):
-        state.update(chunk)
-        size_bytes -= len(chunk)
-    return state.digest()
-
-
 def checksum_of_start(descriptor: int, size_bytes: int) -> bytes:
-    """Like `checksum_of` for the first bytes of an open file, without allocating memory for each part of them."""
+    """Return the checksum of an open file's first bytes, or of fewer if it ends before. Raises `OSError`."""
     chunk_bytes = min(size_bytes, _CHUNK_BYTES)
     if len(getattr(_buffers, "memory", b"")) < chunk_bytes:
         _buffers.memory = memoryview(bytearray(chunk_bytes))
@@ -150,12 +141,12 @@ def _generate(directory: Path, generate: Callable[[Path], None]) -> None:
     fresh = Path(tempfile.mkdtemp(dir=directory.parent))
     try:
         generate(fresh)
-        checksums = {path.name: _file_checksum(path) for path in sorted(fresh.iterdir())}
+        checksums = {path.name: _hex_checksum(path) for path in sorted(fresh.iterdir())}
         lines = "".join(f"{checksum} {name}\n" for name, checksum in checksums.items())
         (fresh / _LIST_FILE).write_bytes(with_checksum(lines.encode()))
         directory.mkdir(exist_ok=True)
         for name, checksum in checksums.items():
-            if _file_checksum(directory / name) != checksum:
+            if _hex_checksum(directory / name) != checksum:
                 system.replace(fresh / name, directory / name)
         system.replace(fresh / _LIST_FILE, directory / _LIST_FILE)
     finally:
@@ -171,13 +162,18 @@ def is_intact(directory: Path) -> bool:
     if lines is None:
         return False
     entries = (line.split(" ", 1) for line in lines.decode().splitlines())
-    return all(_file_checksum(directory / name) == checksum for checksum, name in entries)
+    return all(_hex_checksum(directory / name) == checksum for checksum, name in entries)
 
 
-def _file_checksum(path: Path) -> str:
+def file_checksum(path: Path) -> bytes:
+    """Return the checksum of a whole file. Raises `OSError`."""
+    with os.fdopen(system.open_to_read(path), "rb") as file:
+        return checksum_of_start(file.fileno(), os.fstat(file.fileno()).st_size)
+
+
+def _hex_checksum(path: Path) -> str:
     """Return a file's checksum in hex, or an empty string if it cannot be read."""
     try:
-        with os.fdopen(system.open_to_read(path), "rb") as file:
-            return checksum_of_start(file.fileno(), os.fstat(file.fileno()).st_size).hex()
+        return file_checksum(path).hex()
     except OSError:
         return ""

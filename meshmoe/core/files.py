@@ -368,14 +368,9 @@ def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
             file.flush()
             system.sync(file.fileno())
         system.replace(partial, path)
-        sync_directory(path.parent)
+        system.sync_directory(path.parent)
     except OSError as error:
         raise_write_error(path, error, len(content))
-
-
-def sync_directory(directory: Path) -> None:
-    """Make renames within a directory survive a power failure."""
-    system.sync_directory(directory)
 
 
 def raise_write_error(path: Path, error: OSError, needed_bytes: int) -> NoReturn:

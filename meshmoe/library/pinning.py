@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.core.errors import MeshmoeError, RequestError
-from meshmoe.core.files import raise_write_error, sync_directory
+from meshmoe.core.files import raise_write_error
 from meshmoe.core.system import system
 from meshmoe.library.created import CreatedModel, FileRecord, created_dir
 from meshmoe.model.files import ownership
@@ -81,7 +81,7 @@ def pin(models_dir: Path, model: CreatedModel, path: Path, *, may_copy: bool = F
             _fill(partial, model, path, is_copy=is_copy)
             shutil.rmtree(directory, ignore_errors=True)
             partial.rename(directory)
-            sync_directory(root)
+            system.sync_directory(root)
         except OSError as error:
             if is_copy:
                 raise_write_error(directory, error, model.size_bytes)

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import decode_text, gguf_files, sync_directory
+from meshmoe.core.files import decode_text, gguf_files
 from meshmoe.core.nesting import parse_json, parse_lenient_json
 from meshmoe.core.system import system
 from meshmoe.model.files.names import (
@@ -350,7 +350,7 @@ def finish_commit(directory: Path) -> None:
         for file in journal.moved:
             with suppress(FileNotFoundError):  # moved before the interruption
                 system.replace(staging / file, directory / file)
-        sync_directory(directory)
+        system.sync_directory(directory)
         (staging / JOURNAL_FILE).unlink(missing_ok=True)
     except OSError as error:
         raise CheckpointError(f"cannot finish the update of {directory}: {error.strerror}") from error

@@ -9,7 +9,7 @@ from pathlib import Path
 from shutil import disk_usage
 
 from meshmoe.core.errors import CapacityError, WireError
-from meshmoe.core.files import raise_write_error, sync_directory
+from meshmoe.core.files import raise_write_error
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.store.checks import UnitHash
@@ -136,7 +136,7 @@ class IncomingUnit:
             try:
                 system.sync(self._file)
                 system.replace(self._part, self._final)
-                sync_directory(self._final.parent)
+                system.sync_directory(self._final.parent)
             except OSError as error:
                 with suppress(OSError):  # after a failed sync, the file's content may be lost without another error
                     self._discard()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from hashlib import blake2b
 from importlib.metadata import version
 from pathlib import Path
 
-from meshmoe.core.checksums import checksum_of
+from meshmoe.core.checksums import file_checksum
 from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.model.checkpoint import Checkpoint
@@ -42,25 +43,21 @@ def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
 
 
 def _checksum(path: Path, cache_dir: Path) -> bytes:
-    def compute() -> bytes:
-        with path.open("rb") as file:
-            return checksum_of(file, path.stat().st_size)
-
+    compute = partial(file_checksum, path)
     if path.stat().st_size < _CACHED_BYTES_MIN:
         return compute()
     return cached_digest(cache_dir / "encoders", (str(path.resolve()), fingerprint([path]), "checksum"), compute)
 
 
-def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool, revision: str | None = None) -> str:
+def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool, revision: str) -> str:
     """Return 32 hex digits that are equal for copies whose answers have the same bits.
 
     Args:
         entry: The model.
         settings: Those of its node.
         is_native: Whether the native backend computes it, whose arithmetic is the same on all machines.
-        revision: Its `revision_of`. If it is None, that is called, which blocks and may raise.
+        revision: Its `revision_of`.
     """
-    revision = revision or revision_of(entry, settings)
     facts: list[object] = [revision, FINGERPRINT, version("transformers"), version("tokenizers")]
     if entry.kind == "generate":
         facts.append(settings.image_tokens)

@@ -101,8 +101,8 @@ def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, mo
     settings = node_settings(tmp_path, "a", None, 1.0)
     uncached = identity.revision_of(entry, settings)
     reads = []
-    checksum_of = identity.checksum_of
-    monkeypatch.setattr(identity, "checksum_of", lambda *arguments: reads.append(1) or checksum_of(*arguments))
+    file_checksum = identity.file_checksum
+    monkeypatch.setattr(identity, "file_checksum", lambda *arguments: reads.append(1) or file_checksum(*arguments))
     monkeypatch.setattr(identity, "_CACHED_BYTES_MIN", 0)
 
     assert [identity.revision_of(entry, settings) for _ in range(2)] == [uncached, uncached]

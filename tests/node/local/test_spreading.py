@@ -9,7 +9,7 @@ import trio
 from meshmoe.node.local import forwarding
 from meshmoe.node.local.assignments import Assignments
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.local.identity import identity_of
+from meshmoe.node.local.identity import identity_of, revision_of
 from meshmoe.transport.messages import ForwardCall
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import loaded, until
@@ -51,7 +51,8 @@ def test_copies_have_one_identity_only_if_their_answers_are_the_same(tiny, tmp_p
         if template:
             (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
         (entry,) = Catalog(tmp_path / place).scan().values()
-        return identity_of(entry, settings(tmp_path, place, None, 1.0, **changes), is_native=is_native)
+        options = settings(tmp_path, place, None, 1.0, **changes)
+        return identity_of(entry, options, is_native=is_native, revision=revision_of(entry, options))
 
     first = identity(tiny(), "a", threads=1)
     assert identity(tiny(), "b", threads=2) == first
