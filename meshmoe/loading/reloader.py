@@ -34,11 +34,11 @@ def conditions_of(
     capacity_bytes: int,
     *,
     can_page: bool,
-    packed_copy: Literal["auto", "on", "off"] = "auto",
-    is_download: bool = False,
-    ram_bytes: int | None = None,
+    packed_copy: Literal["auto", "on", "off"],
+    is_download: bool,
+    ram_bytes: int,
 ) -> Conditions:
-    """Describe a node that has no plan yet. ``ram_bytes`` is the RAM for experts, if the capacity may exceed it."""
+    """Describe a node that has no plan yet. ``ram_bytes`` is the RAM for experts, which the capacity may exceed."""
     own: Literal["download", "user"] = "download" if is_download else "user"
     packed_bytes = sum(model.expert_bytes[expert.layer] for expert in model.experts)
     return Conditions(
@@ -49,7 +49,7 @@ def conditions_of(
         packed_bytes=model.expert_bytes,
         compact_bytes=model.least_expert_bytes,
         capacity_bytes=capacity_bytes,
-        ram_bytes=capacity_bytes if ram_bytes is None else min(capacity_bytes, ram_bytes),
+        ram_bytes=min(capacity_bytes, ram_bytes),
         repays_copy=model.files is not None and model.files.repays_copy(packed_bytes),
     )
 

@@ -22,14 +22,11 @@ type _Residents = list[tuple[int, bytes]]
 class Coverage:
     """Answers from the view, and recomputes only what a change of holders or members has outdated."""
 
-    def __init__(
-        self, peers: Peers, experts: Sequence[ExpertId], part: str = "expert", availability: Availability | None = None
-    ) -> None:
-        """Track the model's ``experts``. Without ``availability``, no disks are known, and messages say ``part``."""
+    def __init__(self, peers: Peers, experts: Sequence[ExpertId], availability: Availability) -> None:
         self._peers = peers
         self._experts = ExpertSet.of(experts)
         self._counts = Counter(expert.layer for expert in experts)
-        self._availability = availability or Availability(peers.node, "", dict.fromkeys(experts, 1), part, peers.roster)
+        self._availability = availability
         self._lacking = -1, self._experts
         self._status: tuple[object, CoverageStatus] | None = None
         self._layers: dict[int, tuple[_Residents, list[list[int]]]] = {}

@@ -303,15 +303,7 @@ async def create_worker(
         releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
         engine.backend.remote_releases = releases
     custody = CustodyDriver(
-        network,
-        source,
-        model,
-        pool,
-        file,
-        node_run,
-        maps=maps,
-        conditions=opened.conditions,
-        is_computing=engine.is_computing,
+        network, source, model, pool, file, node_run, conditions=opened.conditions, is_computing=engine.is_computing
     )
     custody.reloader.ahead = opened.ahead
     if maps:
@@ -346,7 +338,7 @@ async def create_worker(
         pool=pool,
         engine=engine,
         serving=serving,
-        coverage=Coverage(network.peers, model.experts, availability=custody.availability),
+        coverage=Coverage(network.peers, model.experts, custody.availability),
         client=client,
         server=server,
         custody=custody,

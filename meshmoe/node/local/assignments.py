@@ -92,14 +92,14 @@ class Assignments:
         loads = {node: self._load(node, now_s) for node in offers}
         return self._balancer.choose(offers, loads, _digests(prompt), _tokens(prompt), prompt.response_tokens).route
 
-    def assign(self, prompt: Prompt, home: Copy, peers: Sequence[Copy], now_s: float) -> Assignment:
-        """Count a request as running, at the copy that `choose` returns, until `finish` is called."""
-        node = self.choose(prompt, home, peers, now_s)
+    def assign(self, prompt: Prompt, copy: Copy, now_s: float) -> Assignment:
+        """Count a request as running at a copy, until `finish` is called."""
+        node = copy.node
         tokens = _tokens(prompt)
         digests = _digests(prompt)
         cached_tokens = self._balancer.cached_tokens(node, digests)
         self._balancer.remember(node, digests)
-        speed, others = _offers(prompt, [home, *peers])[node]
+        speed, others = _offers(prompt, [copy])[node]
         queued_tokens = others.prompt_tokens + self._load(node, now_s).prompt_tokens
         prefill_s = (queued_tokens + tokens - cached_tokens) * speed.prefill_s
         assignment = Assignment(node, tokens - cached_tokens, now_s + prefill_s if prompt.response_tokens else math.inf)

@@ -263,7 +263,7 @@ class Spreading:
     def running(self, name: str, prompt: Prompt, holder: Holder) -> Iterator[None]:
         """Count a request as running at a node for the duration of the block."""
         assignments = self._traffic[name].assignments
-        assignment = assignments.assign(prompt, _timed(holder), (), trio.current_time())
+        assignment = assignments.assign(prompt, _timed(holder), trio.current_time())
         try:
             yield
         finally:

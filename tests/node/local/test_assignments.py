@@ -19,10 +19,15 @@ def chat(*messages, response_tokens=256):
     return Prompt.of([text[at : at + BLOCK_BYTES] for at in range(0, len(text) + 1, BLOCK_BYTES)], response_tokens)
 
 
+def assign(assignments, prompt, peers, now_s):
+    node = assignments.choose(prompt, HOME, peers, now_s)
+    return assignments.assign(prompt, next(copy for copy in (HOME, *peers) if copy.node == node), now_s)
+
+
 def burst_s(prompts, peers):
     """Return the time of a burst by the balancer's own model of a node, and how many requests each node got."""
     assignments = Assignments()
-    nodes = [assignments.assign(prompt, HOME, peers, 0.0).node for prompt in prompts]
+    nodes = [assign(assignments, prompt, peers, 0.0).node for prompt in prompts]
     times_s = []
     for copy in (HOME, *peers):
         own = [prompt for prompt, node in zip(prompts, nodes, strict=True) if node == copy.node]
@@ -42,7 +47,7 @@ def test_equal_nodes_share_a_burst_evenly(nodes, response_tokens):
 
 @pytest.mark.parametrize(("slower", "node"), [(1.0, "home"), (0.98, "home"), (0.5, "peer")])
 def test_a_lone_request_leaves_home_only_by_the_meshs_margin(slower, node):
-    assert Assignments().assign(chat("question"), HOME, [peer(slower=slower)], 0.0).node == node
+    assert assign(Assignments(), chat("question"), [peer(slower=slower)], 0.0).node == node
 
 
 def test_no_peer_makes_a_burst_take_longer():
@@ -62,21 +67,21 @@ def test_a_peer_with_work_of_its_own_gets_less():
 def test_a_conversation_stays_with_its_cache_until_that_is_lost():
     assignments = Assignments()
     peers = [peer(slower=1.1)]
-    first = [assignments.assign(chat("system", f"{n:<400}"), HOME, peers, 0.0) for n in range(6)]
+    first = [assign(assignments, chat("system", f"{n:<400}"), peers, 0.0) for n in range(6)]
     assert {one.node for one in first} == {"home", "peer"}
     for one in first:
         assignments.finish(one)
     for n, one in enumerate(first):
-        second = assignments.assign(chat("system", f"{n:<400}", "answer", "why?"), HOME, peers, 99.0)
+        second = assign(assignments, chat("system", f"{n:<400}", "answer", "why?"), peers, 99.0)
         assert second.node == one.node
         assignments.finish(second)
     assignments.forget("peer")
     n = [one.node for one in first].index("peer")
-    assert assignments.assign(chat("system", f"{n:<400}", "answer", "so?"), HOME, peers, 99.0).node == "home"
+    assert assign(assignments, chat("system", f"{n:<400}", "answer", "so?"), peers, 99.0).node == "home"
 
 
 def test_a_long_prompt_stops_counting_once_its_prefill_is_over():
     for now_s, node in ((1.0, "peer"), (500.0, "home")):
         assignments = Assignments()
-        assignments.assign(chat("x" * 80_000), HOME, [peer(slower=3)], 0.0)
-        assert assignments.assign(chat("Hi"), HOME, [peer(slower=3)], now_s).node == node
+        assign(assignments, chat("x" * 80_000), [peer(slower=3)], 0.0)
+        assert assign(assignments, chat("Hi"), [peer(slower=3)], now_s).node == node

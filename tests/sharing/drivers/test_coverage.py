@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.mesh.availability import Availability
 from meshmoe.mesh.gossip.values import Holdings
 from meshmoe.mesh.gossip.view import View
 from meshmoe.network.peers import Peers
@@ -11,9 +12,13 @@ from meshmoe.node.coverage import Coverage
 ME, OTHER = NodeId("a"), NodeId("b")
 
 
+def coverage_of(peers, experts):
+    return Coverage(peers, experts, Availability(peers.node, "", dict.fromkeys(experts, 1), "expert", peers.roster))
+
+
 def test_kept_until_something_changes():
     view, members = View(), {OTHER: None}
-    coverage = Coverage(Peers(ME, view, None, SimpleNamespace(members=members)), [ExpertId(0, i) for i in range(4)])
+    coverage = coverage_of(Peers(ME, view, None, SimpleNamespace(members=members)), [ExpertId(0, i) for i in range(4)])
     for name in (ME, OTHER):
         view.show(name, 1, suspect=False, values={})
 
@@ -41,7 +46,7 @@ def test_kept_until_something_changes():
 def test_only_layers_that_have_changed_are_looked_at_anew():
     view = View()
     experts = [ExpertId(layer, index) for layer in (1, 3) for index in range(2)]
-    coverage = Coverage(Peers(ME, view, None, SimpleNamespace(members={})), experts)
+    coverage = coverage_of(Peers(ME, view, None, SimpleNamespace(members={})), experts)
     view.show(ME, 1, suspect=False, values={})
     view.set(ME, "holdings/1", Holdings.of(1, [0]))
     before = coverage.status(0).holders_by_layer
@@ -55,7 +60,7 @@ def test_only_layers_that_have_changed_are_looked_at_anew():
 def test_whether_every_expert_has_a_holder_follows_every_change():
     view, experts = View(), [ExpertId(0, i) for i in range(3)]
     peers = Peers(ME, view, None, SimpleNamespace(members={}))
-    coverage = Coverage(peers, experts)
+    coverage = coverage_of(peers, experts)
 
     def lacking():
         return str(coverage.problem(int) or "none").split(" ", 1)[0]

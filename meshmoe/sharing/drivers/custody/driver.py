@@ -17,7 +17,7 @@ from meshmoe.core.messages import Lane, Message
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.loading.reloader import Reloader, conditions_of
+from meshmoe.loading.reloader import Reloader
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import Availability
 from meshmoe.mesh.custody.budget import CustodyInputs
@@ -72,7 +72,6 @@ class CustodyDriver(CustodyInputs):
     """Connects a `CustodyMachine` to the network, the disk and the expert pool.
 
     Attributes:
-        files: The experts' files.
         intake: Fetches, stores and loads the experts.
         reloader: Keeps each expert in the right form, and replaces damaged ones.
         history: The changes of custody that this node took part in.
@@ -92,14 +91,12 @@ class CustodyDriver(CustodyInputs):
         file: CustodyFile,
         node_run: NodeRun,
         *,
-        maps: bool = False,
-        conditions: Conditions | None = None,
-        is_computing: Callable[[], bool] = lambda: False,
+        conditions: Conditions,
+        is_computing: Callable[[], bool],
     ) -> None:
         """Start from the state on disk.
 
-        ``maps`` is whether experts can be paged. ``conditions`` decide their forms; by default they all get files.
-        ``is_computing`` returns whether the node computes for a request.
+        ``conditions`` decide the experts' forms. ``is_computing`` returns whether the node computes for a request.
         """
         self._network = network
         self._pool = pool
@@ -108,7 +105,7 @@ class CustodyDriver(CustodyInputs):
         digest = source.manifest.model_digest
         state = file.state_for(digest, node_run.node)
         machine = CustodyMachine(CUSTODY, node_run, digest, ExpertSizes(sizes), pool.capacity_bytes, state, now_s())
-        super().__init__(machine, self.feed, maps=maps)
+        super().__init__(machine, self.feed, maps=conditions.can_page)
         self.history = CustodyHistory(network.peers)
         self.leaving = HandOverWatch()
         self.settled = 0
@@ -120,10 +117,9 @@ class CustodyDriver(CustodyInputs):
         self._has_output = trio.Event()
         self._may_work = trio.Event()
         self._planned: Follow | None = None
-        self.files = open_expert_store(source.source, model.files)
-        conditions = conditions or conditions_of(model, self.files, pool.capacity_bytes, can_page=maps)
-        self.reloader = Reloader(model, self.files, pool, conditions, is_computing, lambda: self.has_needs)
-        self.intake = ExpertIntake(self.files, pool, network.unit_client, self.reloader.load, self.feed)
+        files = open_expert_store(source.source, model.files)
+        self.reloader = Reloader(model, files, pool, conditions, is_computing, lambda: self.has_needs)
+        self.intake = ExpertIntake(files, pool, network.unit_client, self.reloader.load, self.feed)
         self.intake.report_changes()
         part = source.source.architecture.part
         self.availability = Availability(node_run.node, digest, sizes, part, network.peers.roster)
@@ -163,14 +159,10 @@ class CustodyDriver(CustodyInputs):
         self.take_needs(ExpertSet.of(experts) - brought_back, trio.current_time())
         self._network.pacer.queue.release_urgent()
 
-    def leave(self) -> None:
-        """Start handing all experts over. `leaving` reports the progress."""
-        self.feed(HandOver())
-        self._may_work.set()
-
     async def hand_over(self, timeout_s: float, part: str) -> AsyncIterator[LeaveProgress]:
         """Give every expert (or other ``part``) to another node. Ends when that is done or no node accepts more."""
-        self.leave()
+        self.feed(HandOver())
+        self._may_work.set()
 
         def missing_bytes() -> int:
             return self.machine.missing_bytes if self._network.peers.serving() else 0
