@@ -80,6 +80,9 @@ _PEERS_MAX = 4
 CALL_S_MAX = 1.0
 """The number of peers whose calls are timed, and the timeout of each call."""
 
+TRIAL_ERRORS = MeshmoeError, NoBlocksError, MemoryError, PipelineError
+"""Work that serves no request fails if an expert is dropped meanwhile, the node is busy, or its GPU has failed."""
+
 
 class ExpertTimes(NamedTuple):
     """The shortest measured compute times, in seconds.
@@ -144,8 +147,7 @@ async def measurements(
         held_bytes = engine.pool.used_bytes
         try:
             times = await measure_experts(engine)
-        except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
-            # An expert was dropped meanwhile, the node is busy, or its GPU has failed.
+        except TRIAL_ERRORS as error:
             logger.info("expert speed was not measured: %s", error)
             continue
         # Only one repetition follows the loading, because the gaps of a slow download would otherwise use up all.

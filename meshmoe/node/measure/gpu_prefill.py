@@ -11,14 +11,12 @@ import random
 from contextlib import suppress
 from typing import NamedTuple
 
-from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError
-from meshmoe.engine.remote_interface import PipelineError
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
-from meshmoe.node.measure.calibration import trial_passes, whole_run
+from meshmoe.node.measure.calibration import TRIAL_ERRORS, trial_passes, whole_run
 
 _SIZES = (64, 256, 1024, 4096)
 
@@ -47,7 +45,7 @@ class GpuPrefill(NamedTuple):
 
 async def measure_gpu_prefill(engine: Engine, model: ModelBytes) -> GpuPrefill:
     """Time chunks of growing size. The speeds are unknown if no layer is complete here, or if the node is busy."""
-    with suppress(MeshmoeError, NoBlocksError, MemoryError, PipelineError):
+    with suppress(*TRIAL_ERRORS):
         return await engine.compute.run(Priority.PREFILL, _measure, engine, model)
     return GpuPrefill()
 

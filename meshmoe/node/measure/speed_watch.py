@@ -19,11 +19,9 @@ import trio
 from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.blocks import NoBlocksError
-from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.mesh.slowdown import PROBE_INTERVAL_S, SLOW_FACTOR, Slowdown
-from meshmoe.node.measure.calibration import ExpertTimes, measure_experts
+from meshmoe.node.measure.calibration import TRIAL_ERRORS, ExpertTimes, measure_experts
 from meshmoe.tasks import next_beat
 
 _logger = logging.getLogger(__name__)
@@ -59,7 +57,7 @@ async def later_measurements(engine: Engine, may_probe: Callable[[], bool]) -> A
             continue
         try:
             times = await measure_experts(engine)
-        except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
+        except TRIAL_ERRORS as error:
             _logger.info("expert speed was not measured: %s", error)
         else:
             yield times

@@ -14,12 +14,10 @@ from collections.abc import Sequence
 
 import trio
 
-from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError
-from meshmoe.engine.remote_interface import PipelineError
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.runtime.job import Job, Priority
-from meshmoe.node.measure.calibration import trial_passes, whole_run
+from meshmoe.node.measure.calibration import TRIAL_ERRORS, trial_passes, whole_run
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +42,7 @@ async def warm_up(engine: Engine) -> None:
             if gpu is not None:
                 await engine.compute.run(Priority.PREFILL, _passes, engine, [_PROMPT_ROWS])
                 await _record(engine, whole=gpu.experts >= len(engine.pool.resident))
-        except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
+        except TRIAL_ERRORS as error:
             _log.info("the GPU was not warmed up: %s", error)  # requests still work, as after any such failure
 
 
