@@ -57,7 +57,7 @@ _PAGED_SHARE_MIN = 0.05
 """A node that exceeds its capacity by less than this share, as during a migration, does not count as paging."""
 
 
-def model_status(source: ModelSource, worker: Worker | None, unloaded_tokens: int = 0) -> ModelStatus:
+def model_status(source: ModelSource, worker: Worker | None, unloaded_tokens: int) -> ModelStatus:
     """Describe the model that is served. ``unloaded_tokens`` is its context without a worker, if that is known."""
     weights = source.source
     return ModelStatus(
@@ -81,7 +81,7 @@ def model_status(source: ModelSource, worker: Worker | None, unloaded_tokens: in
 
 
 def with_network(
-    status: NodeStatus, network: Network, worker: Worker | None, only_models: Mapping[NodeId, list[str]] | None = None
+    status: NodeStatus, network: Network, worker: Worker | None, only_models: Mapping[NodeId, list[str]]
 ) -> NodeStatus:
     """Add the fields that are available as soon as the node is listening. See `ModelRegistry.only_models`."""
     incoming = [
@@ -96,7 +96,7 @@ def with_network(
     ]
     return replace(
         status,
-        peers=_peers(status, network, worker, only_models or {}),
+        peers=_peers(status, network, worker, only_models),
         links=_links(network),
         waits=_waits(network, worker),
         transfers=status.transfers + incoming,

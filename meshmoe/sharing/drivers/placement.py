@@ -99,9 +99,9 @@ class PlacementDriver:
         node_run: NodeRun,
         take_routed: Callable[[], list[Routed]],
         follow: Callable[[Follow], None],
-        file: PlanFile | None = None,
-        is_computing: Callable[[], bool] = lambda: False,
-        before: PlannerSnapshot | None = None,
+        file: PlanFile | None,
+        is_computing: Callable[[], bool],
+        before: PlannerSnapshot | None,
     ) -> None:
         """Start without a plan, or resume the one in ``file``. ``follow`` moves weights according to the plans.
 
@@ -179,16 +179,12 @@ class PlacementDriver:
         ]
         return nodes, self.observer.holders_version(), self.is_moving, self.keeper.version
 
-    async def present(
-        self, nodes: Collection[NodeId], prompt_rows: float | None = None, *, budget: PassBudget | None = None
-    ) -> tuple[MeshCosts, Mask]:
+    async def present(self, nodes: Collection[NodeId], *, budget: PassBudget) -> tuple[MeshCosts, Mask]:
         """Return the costs of those of some nodes that serve, and the experts that they hold now.
 
-        ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
-        The CPU time counts against ``budget``, by default the planner's.
+        ``nodes`` must include this node, which must serve. The CPU time counts against ``budget``.
         """
-        compute = self.observer.prepare_costs(self.keeper.use(time.monotonic()), nodes, prompt_rows)
-        return await (budget or self._budget).run(compute)
+        return await budget.run(self.observer.prepare_costs(self.keeper.use(time.monotonic()), nodes))
 
     @property
     def is_moving(self) -> bool:

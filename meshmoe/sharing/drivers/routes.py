@@ -198,8 +198,8 @@ class PipelineRoutes:
         router = self.router
         loads = (view.load for view in self._peers.serving().values() if view.load is not None)
         others = [work for load in loads for work in load.routed]
-        ungrouped = _offers(self._peers.node, router.ungrouped_speeds, others)
-        offers = _offers(self._peers.node, router.speeds, others)
+        ungrouped = route_offers(self._peers.node, router.ungrouped_speeds, others)
+        offers = route_offers(self._peers.node, router.speeds, others)
         is_compared = len(offers) > 1 or ungrouped or router.prefill_bypasses_group
         return replace(table, offers=offers if is_compared else {}, ungrouped=ungrouped)
 
@@ -268,12 +268,6 @@ def route_offers(
     home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
 ) -> dict[Route, RouteOffer]:
     """Return `RouteTable.offers`, given `Router.speeds` and the work that other nodes have published."""
-    return _offers(home, speeds, others) if len(speeds) > 1 else {}
-
-
-def _offers(
-    home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
-) -> dict[Route, RouteOffer]:
     loads = defaultdict[str, RouteLoad](RouteLoad)
     for work in others:
         before = loads[work.node]

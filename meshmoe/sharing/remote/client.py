@@ -20,7 +20,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
 
@@ -393,10 +393,6 @@ class Client:
     def pipelines(self) -> Sequence[Pipeline]:
         """The engine's usual route."""
         return self._routing.routes.usual
-
-    def take_pipelines(self, pipelines: tuple[Pipeline, ...]) -> None:
-        """Make these pipelines the engine's usual route."""
-        self._routing.routes = replace(self._routing.routes, usual=tuple(pipelines))
 
     def run_pipeline(
         self,

@@ -165,8 +165,7 @@ def test_a_burst_stays_spread_when_the_usual_route_and_a_spare_one_change_places
         async def change():
             await trio.sleep(1)
             (_, usual), (route, spare) = engine.backend.routes.offers.items()
-            mesh.members["n0"].client.take_pipelines(route)
-            engine.backend.routes = replace(engine.backend.routes, offers={route: spare, (): usual})
+            engine.backend.routes = replace(engine.backend.routes, usual=route, offers={route: spare, (): usual})
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(change)
@@ -443,8 +442,7 @@ def test_a_short_request_overtakes_the_large_chunks_that_are_queued_on_a_peer(on
     async def case(engine, mesh):
         backend = engine.backend
         route = pipelines_of("n0", ["n1"] * len(backend.sizes.moe))
-        backend.routes = replace(backend.routes, offers={})
-        mesh.members["n0"].client.take_pipelines(route)
+        backend.routes = replace(backend.routes, offers={}, usual=route)
         backend.routes = replace(backend.routes, costs={route: in_chunks_of(320, route)}, compute_bound=())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))

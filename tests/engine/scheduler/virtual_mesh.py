@@ -50,7 +50,7 @@ def offer_routes(home, layers_s, row_share, moves_kv, with_prefill_route):
     prefill = router.routes.prefill if with_prefill_route else None
     backend.routes = replace(
         with_steps(backend.routes, home.node, router),
-        offers=route_offers(home.node, router.speeds, []),
+        offers=route_offers(home.node, router.speeds, []) if len(router.speeds) > 1 else {},
         prefill=prefill and PrefillRoute(pipelines_of(home.node, prefill.nodes), prefill.saved_s),
         prefill_decodes_slowly=router.prefill_decodes_slowly,
     )
