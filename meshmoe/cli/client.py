@@ -6,7 +6,7 @@ thirds of the run time of ``meshmoe status``.
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.client.answer", "meshmoe.client.failover"]
+__lazy_modules__ = ["meshmoe.client.answer", "meshmoe.client.failover", "meshmoe.status.schema"]
 
 import http.client
 import time
@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from meshmoe.status.schema import NodeStatus
 from meshmoe.client.answer import places_of
 from meshmoe.client.failover import Nodes
 from meshmoe.core import local_socket
@@ -40,12 +41,7 @@ class NodeClient:
 
     def __init__(self, socket_path: Path) -> None:
         check_length(socket_path)
-        self._path = socket_path
-
-    @property
-    def socket_path(self) -> Path:
-        """The node's socket."""
-        return self._path
+        self.socket_path = socket_path
 
     def get(self, path: str, method: str = "GET") -> bytes:
         """Send ``GET path``, or another method without a request body, and return the response body.
@@ -56,20 +52,21 @@ class NodeClient:
         with self._answer(method, path, None, STATUS_S_MAX) as response, self._socket_errors():
             return response.read()
 
-    @contextmanager
-    def post(self, path: str, body: Any = None, method: str = "POST") -> Iterator[Iterator[str]]:
-        """Send ``POST path`` with a JSON body. Yields the response's lines as they arrive, without a timeout.
+    def status(self) -> NodeStatus:
+        """Return the node's status. Raises as `get`."""
+        return msgspec.json.decode(self.get("/mesh/status"), type=NodeStatus)
 
-        Raises:
-            MeshmoeError: There is no node, or it answers with an error.
-        """
-        with self._answer(method, path, b"" if body is None else msgspec.json.encode(body), None) as response:
-            yield self._lines(response)
-
-    def post_for_bytes(self, path: str, body: Any) -> bytes:
-        """Do what `post` does, and return the whole response body."""
-        with self._answer("POST", path, msgspec.json.encode(body), None) as response, self._socket_errors():
+    def post(self, path: str, body: Any = None, method: str = "POST") -> bytes:
+        """Send ``POST path`` with a JSON body, and wait for the response body without a timeout. Raises as `get`."""
+        with self._answer(method, path, body, None) as response, self._socket_errors():
             return response.read()
+
+    def post_steps(self, path: str, body: Any = None) -> Iterator[dict[str, Any]]:
+        """``POST path`` and decode its lines of JSON as they arrive. Raises as `get`, also if a line is an error."""
+        for line in self._lines("POST", path, body, None):
+            step = msgspec.json.decode(line)
+            raise_if_error(step)
+            yield step
 
     def post_events(self, path: str, body: Any) -> Iterator[dict[str, Any]]:
         """``POST path`` and decode its server-sent events.
@@ -77,16 +74,15 @@ class NodeClient:
         Raises:
             MeshmoeError: An event is an error, or the stream ends early.
         """
-        with self.post(path, body) as lines:
-            for line in lines:
-                if not line.startswith("data: "):
-                    continue
-                data = line.removeprefix("data: ")
-                if data == "[DONE]":
-                    return
-                event = msgspec.json.decode(data)
-                raise_if_error(event)
-                yield event
+        for line in self._lines("POST", path, body, None):
+            if not line.startswith("data: "):
+                continue
+            data = line.removeprefix("data: ")
+            if data == "[DONE]":
+                return
+            event = msgspec.json.decode(data)
+            raise_if_error(event)
+            yield event
         raise self._loss("broke off its response")
 
     def events(self, path: str) -> Iterator[tuple[str, Any]]:
@@ -96,31 +92,29 @@ class NodeClient:
             MeshmoeError: There is no node, or it answers with an error, times out or stops.
         """
         name = ""
-        with self._answer("GET", path, None, STATUS_S_MAX) as response:
-            for line in self._lines(response):
-                if line.startswith("event: "):
-                    name = line.removeprefix("event: ")
-                elif line.startswith("data: "):
-                    yield name, msgspec.json.decode(line.removeprefix("data: "))
+        for line in self._lines("GET", path, None, STATUS_S_MAX):
+            if line.startswith("event: "):
+                name = line.removeprefix("event: ")
+            elif line.startswith("data: "):
+                yield name, msgspec.json.decode(line.removeprefix("data: "))
         raise self._loss("has stopped")
 
     def _loss(self, what: str) -> NoNodeError:
         """Return the error for a response that has ended early, which names the log if the node has crashed."""
         time.sleep(_EXIT_S)
-        if crash_log(self._path) is not None:
-            return no_node_error(self._path)
-        return NoNodeError(f"the node at {self._path} {what}")
+        if crash_log(self.socket_path) is not None:
+            return no_node_error(self.socket_path)
+        return NoNodeError(f"the node at {self.socket_path} {what}")
 
     @contextmanager
-    def _answer(
-        self, method: str, path: str, body: bytes | None, timeout_s: float | None
-    ) -> Iterator[http.client.HTTPResponse]:
-        connection = _LocalConnection(self._path)
+    def _answer(self, method: str, path: str, body: Any, timeout_s: float | None) -> Iterator[http.client.HTTPResponse]:
+        content = None if body is None else msgspec.json.encode(body)
+        connection = _LocalConnection(self.socket_path)
         try:
             with self._socket_errors():
                 connection.connect()
                 connection.sock.settimeout(timeout_s)
-                connection.request(method, path, body, {"content-type": "application/json"})
+                connection.request(method, path, content, {"content-type": "application/json"})
                 response = connection.getresponse()
                 if response.status >= 400:
                     raise_for(response.status, response.read())
@@ -134,21 +128,18 @@ class NodeClient:
         try:
             yield
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
-            raise no_node_error(self._path) from None
+            raise no_node_error(self.socket_path) from None
         except PermissionError:
-            raise NoNodeError(f"{self._path} belongs to another user") from None
+            raise NoNodeError(f"{self.socket_path} belongs to another user") from None
         except (TimeoutError, BlockingIOError):
-            raise NoNodeError(f"the node at {self._path} does not answer") from None
+            raise NoNodeError(f"the node at {self.socket_path} does not answer") from None
         except (http.client.HTTPException, OSError) as error:
             raise self._loss(f"went away while it answered ({error})") from None
 
-    def _lines(self, response: http.client.HTTPResponse) -> Iterator[str]:
-        while True:
-            with self._socket_errors():
-                line = response.readline()
-            if not line:
-                return
-            yield line.decode().rstrip("\r\n")
+    def _lines(self, method: str, path: str, body: Any, timeout_s: float | None) -> Iterator[str]:
+        with self._answer(method, path, body, timeout_s) as response, self._socket_errors():
+            for line in response:
+                yield line.decode().rstrip("\r\n")
 
 
 class FailoverClient(NodeClient):
@@ -176,7 +167,7 @@ class FailoverClient(NodeClient):
 
     def _find_nodes(self) -> Nodes | None:
         if self._nodes is None and super().get("/mesh/fallbacks") != b"[]":
-            self._nodes = Nodes(places_of(self._path, None), learns=True)
+            self._nodes = Nodes(places_of(self.socket_path, None), learns=True)
         return self._nodes
 
 

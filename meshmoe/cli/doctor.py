@@ -200,7 +200,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
 def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     """Check what this machine's node reports about itself and its mesh. With ``ports``, also connect to each peer."""
     try:
-        status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+        status = NodeClient(socket_path).status()
     except MeshmoeError as error:
         problem, _, advice = str(error).partition(": ")
         if advice.startswith(_START_ADVICE):

@@ -18,9 +18,7 @@ from meshmoe.core.errors import (
     CheckpointError,
     MeshmoeError,
     NoNodeError,
-    RequestError,
-    raise_if_error,
-)
+    RequestError)
 from meshmoe.core.files import cache_dir
 from meshmoe.library.matching import Match
 from meshmoe.library.places import find_named, is_short_name
@@ -53,7 +51,7 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     """
     client = NodeClient(socket_path)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    status = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus)
+    status = client.status()
     name = name.strip()
     unusable = None
     is_on_peer = False
@@ -99,8 +97,7 @@ def unshare(name: str, socket_path: Path) -> None:
 
     Its files stay on each machine until `meshmoe rm NAME`. Running requests finish first. A download of it stops.
     """
-    with NodeClient(socket_path).post("/mesh/model", {"name": name.strip()}, "DELETE") as lines:
-        answer = msgspec.json.decode("".join(lines))
+    answer = msgspec.json.decode(NodeClient(socket_path).post("/mesh/model", {"name": name.strip()}, "DELETE"))
     click.echo(f"the mesh no longer shares {answer['model']}")
 
 
@@ -127,12 +124,10 @@ def _switch(client: NodeClient, body: dict[str, object], console: Console) -> No
 def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Console) -> dict[str, object]:
     """Ask the node for a switch, and show its progress. Returns the last line of its response."""
     shown = ""
-    with client.post("/mesh/model", body) as lines, showing(console) as show:
-        for line in lines:
-            answer = msgspec.json.decode(line)
-            raise_if_error(answer)
+    with showing(console) as show:
+        for answer in client.post_steps("/mesh/model", body):
             if "done" in answer:
-                return dict(answer)
+                return answer
             switch = msgspec.convert(answer, SwitchStatus)
             step = f"{switch.model}: {switch_step(switch, amounts=False)}"
             if step != shown and not switch.failure:

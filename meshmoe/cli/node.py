@@ -32,22 +32,17 @@ _STOPPING_S_MAX = 30.0
 @click.command()
 @socket_option
 @click.option("--force", is_flag=True, help="Do not ask if the mesh needs this node. Only a terminal is ever asked.")
-def leave(socket_path: Path, force: bool = False) -> None:
+def leave(socket_path: Path, force: bool) -> None:
     """Hand the weights that only this node holds over to other nodes, then stop it."""
     if not force:
         _confirm_loss(socket_path, None, "Leave anyway?")
     chats = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status")).get("chats", 0)
     console = Console()
     columns = (BarColumn(), TextColumn("{task.description}", markup=False))
-    with (
-        Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bar,
-        NodeClient(socket_path).post("/mesh/leave") as lines,
-    ):
+    with Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bar:
         task = bar.add_task("leaving", total=None)
         shown = ""
-        for line in lines:
-            step = msgspec.json.decode(line)
-            raise_if_error(step)
+        for step in NodeClient(socket_path).post_steps("/mesh/leave"):
             if "done" in step:
                 break
             progress = msgspec.convert(step, LeaveProgress)
@@ -154,7 +149,7 @@ def expel(socket_path: Path, node: str) -> None:
 @socket_option
 @click.argument("node", metavar="NODE")
 @click.option("--force", is_flag=True, help="Forget it even if it has weights that no running node has.")
-def forget(socket_path: Path, node: str, force: bool = False) -> None:
+def forget(socket_path: Path, node: str, force: bool) -> None:
     """Remove NODE, which is off, from the status of all nodes. They forget it by themselves after a month.
 
     NODE keeps its key, and is a member again if it is started. To lock it out, use `meshmoe expel`.
@@ -178,7 +173,7 @@ def _confirm_loss(socket_path: Path, node: str | None, question: str) -> bool:
         return False
     from meshmoe.library.dependents import Member, what_depends_on
 
-    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    status = NodeClient(socket_path).status()
     loss = what_depends_on(Member(status, node or status.node))
     return bool(loss) and click.confirm(f"warning: {loss}. {question}", abort=True)
 
@@ -193,8 +188,7 @@ def _warn(answer: dict[str, Any]) -> None:
 
 
 def _post(socket_path: Path, path: str, body: Any) -> Any:
-    with NodeClient(socket_path).post(path, body) as lines:
-        return msgspec.json.decode("".join(lines))
+    return msgspec.json.decode(NodeClient(socket_path).post(path, body))
 
 
 def _lifetime_s(text: str) -> int:

@@ -99,7 +99,7 @@ def test_unshare_asks_the_node(invoke: Callable[..., Result], monkeypatch: pytes
 
     def post(_client, *request):
         asked.append(request)
-        return nullcontext(['{"model": "Org/Tiny"}'])
+        return b'{"model": "Org/Tiny"}'
 
     monkeypatch.setattr("meshmoe.cli.client.NodeClient.post", post)
     assert invoke("model", "unshare", "tiny").stdout == "the mesh no longer shares Org/Tiny\n"

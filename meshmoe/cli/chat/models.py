@@ -85,8 +85,7 @@ def completion_details(client: Client, about: dict[str, Any]) -> dict[str, Any]:
         return details
     if details["kind"] != "generate" or not isinstance(client, NodeClient):
         return {"chat_template": True}
-    with client.post("/api/show", {"model": about["id"]}) as lines:
-        card = msgspec.json.decode("".join(lines))
+    card = msgspec.json.decode(client.post("/api/show", {"model": about["id"]}))
     found = {"chat_template": card["template"] != "{{ .Prompt }}", "sampling": card["parameters"]}
     return {name: value for name, value in found.items() if value}
 

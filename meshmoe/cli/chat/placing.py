@@ -51,8 +51,7 @@ def ask_place(socket_path: Path, model: str | Path, *, download: bool = False) -
     """
     body = {"path": str(model)} if isinstance(model, Path) else {"model": model, "download": download}
     try:
-        with NodeClient(socket_path).post("/mesh/place", body) as lines:
-            return msgspec.json.decode("".join(lines), type=Place)
+        return msgspec.json.decode(NodeClient(socket_path).post("/mesh/place", body), type=Place)
     except NotReadyError:
         return None
 

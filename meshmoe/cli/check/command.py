@@ -151,7 +151,7 @@ def _read_text(path: Path) -> str:
 
 def _shared_model(client: NodeClient) -> tuple[str, Path] | None:
     """Return the name and the path of the mesh's model, if it has one."""
-    model = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus).model
+    model = client.status().model
     return None if model is None else (model.name, Path(model.path))
 
 

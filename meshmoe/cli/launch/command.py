@@ -100,16 +100,15 @@ def _find_target(client: NodeClient, model: str | None, url: str | None, *, may_
     address = msgspec.json.decode(client.get("/mesh/address"))
     if not address["url"] and may_open_port:
         link = new_link(client)
-        with client.post("/mesh/session", {"secret": link.secret}) as lines:
-            address = {"url": link.url, "api_key": msgspec.json.decode("".join(lines))["key"]}
+        session = msgspec.json.decode(client.post("/mesh/session", {"secret": link.secret}))
+        address = {"url": link.url, "api_key": session["key"]}
     if not address["url"]:
         raise ConfigError(
             "the node has no HTTP port, which agents need: restart it with --http 127.0.0.1:11434, or run `meshmoe "
             f"settings set http 127.0.0.1:11434` and {RESTART_ADVICE}"
         )
     listed = msgspec.json.decode(client.get(f"/v1/models/{quote(model or 'default')}"))
-    with client.post("/api/show", {"model": listed["id"]}) as lines:
-        card = msgspec.json.decode("".join(lines))
+    card = msgspec.json.decode(client.post("/api/show", {"model": listed["id"]}))
     context_tokens = listed.get("max_model_len") or _load_for_context(client, listed["id"])
     if not context_tokens:
         raise NotReadyError(f"the node has not loaded {listed['id']} yet: `meshmoe status` shows its progress")
@@ -127,8 +126,7 @@ def _find_target(client: NodeClient, model: str | None, url: str | None, *, may_
 
 def _load_for_context(client: NodeClient, model: str) -> int:
     """Load a local model, whose context depends on the memory that is free then. Returns 0 if it is still unknown."""
-    with client.post("/api/generate", {"model": model, "stream": False}) as lines:
-        loaded = msgspec.json.decode("".join(lines))
+    loaded = msgspec.json.decode(client.post("/api/generate", {"model": model, "stream": False}))
     return int(loaded.get("context_length", 0))
 
 

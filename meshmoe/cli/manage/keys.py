@@ -34,8 +34,8 @@ def key() -> None:
 @socket_option
 def new(name: str, admin: bool, socket_path: Path) -> None:
     """Print a key for a new person or program. It cannot be shown again."""
-    with NodeClient(socket_path).post("/mesh/keys", {"name": _printable(name), "admin": admin}) as lines:
-        created = msgspec.json.decode("".join(lines), type=KeyStatus)
+    answer = NodeClient(socket_path).post("/mesh/keys", {"name": _printable(name), "admin": admin})
+    created = msgspec.json.decode(answer, type=KeyStatus)
     _show(created)
     if created.earlier_chats:
         what = f"this key does not get the {_chats(created.earlier_chats)} of the revoked key named {name}"
@@ -48,8 +48,7 @@ def new(name: str, admin: bool, socket_path: Path) -> None:
 @socket_option
 def replace(name: str, socket_path: Path) -> None:
     """Give a person a new key, with the same chats and usage."""
-    with NodeClient(socket_path).post(_path(name), method="PUT") as lines:
-        _show(msgspec.json.decode("".join(lines), type=KeyStatus))
+    _show(msgspec.json.decode(NodeClient(socket_path).post(_path(name), method="PUT"), type=KeyStatus))
 
 
 def _show(created: KeyStatus) -> None:
@@ -114,9 +113,9 @@ def erase(name: str, yes: bool, socket_path: Path) -> None:
 
 
 def _change_chats(socket_path: Path, name: str, method: str) -> None:
-    with NodeClient(socket_path).post(f"{_path(name)}/chats", method=method) as lines:
-        if warning := msgspec.json.decode("".join(lines)).get("warning"):
-            click.echo(f"warning: {warning}", err=True)
+    answer = msgspec.json.decode(NodeClient(socket_path).post(f"{_path(name)}/chats", method=method))
+    if warning := answer.get("warning"):
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _chats(counts: dict[str, int]) -> str:

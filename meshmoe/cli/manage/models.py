@@ -271,13 +271,12 @@ def remove_packed(folder: Path) -> None:
 def _unload(client: NodeClient, name: str) -> tuple[str, bool]:
     """Unload a model if it is idle and need not stay. Returns its full name, and whether it is the shared one."""
     about = describe(client, available_name(client, name) or name)
-    with client.post("/api/generate", {"model": about["id"], "keep_alive": 0}) as lines:
-        list(lines)
+    client.post("/api/generate", {"model": about["id"], "keep_alive": 0})
     return str(about.get("meshmoe", {}).get("full_name", about["id"])), "node" not in about.get("meshmoe", {})
 
 
 def _status(socket_path: Path) -> NodeStatus:
-    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    status = NodeClient(socket_path).status()
     warn_about_node(socket_path, status.software)
     return status
 

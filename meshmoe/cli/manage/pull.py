@@ -343,14 +343,14 @@ def _is_downloaded(name: str) -> bool:
 def _offers_of(name: str) -> list[Offer]:
     """Return the copies of a model that other members have. There are none while this machine runs no node."""
     with suppress(MeshmoeError):
-        answer = NodeClient(noted_socket()).post_for_bytes("/mesh/files", {"name": name})
+        answer = NodeClient(noted_socket()).post("/mesh/files", {"name": name})
         return msgspec.json.decode(answer, type=list[Offer])
     return []
 
 
 def _read_from_member(name: str, node: str, file: str, offset_bytes: int, length_bytes: int) -> bytes:
     asked = {"name": name, "node": node, "file": file, "offset_bytes": offset_bytes, "length_bytes": length_bytes}
-    return NodeClient(noted_socket()).post_for_bytes("/mesh/files", asked)
+    return NodeClient(noted_socket()).post("/mesh/files", asked)
 
 
 def _fetch_files(name: str, wanted: HubModel, directory: Path, progress: ProgressBars, *, is_on_hub: bool) -> Path:

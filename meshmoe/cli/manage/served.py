@@ -19,7 +19,7 @@ from meshmoe.status.schema import NodeStatus
 def status_if_running(socket_path: Path) -> NodeStatus | None:
     """Return the status of this machine's node, or None if none runs."""
     try:
-        return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+        return NodeClient(socket_path).status()
     except NoNodeError:
         return None
 

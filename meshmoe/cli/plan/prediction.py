@@ -16,6 +16,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.cli.manage.served import status_if_running
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.manage.on_hub import on_hub
 from meshmoe.core.config import Profile, parse_profile
@@ -98,7 +99,7 @@ def run_plan(
     """Run ``meshmoe plan``. Its ``--help`` describes the arguments. A ``model`` that is a string is on the hub."""
     imagined = list(map(parse_machine, added))
     present = None if topology is None else parse_topology(*read_data_file("topology", topology, "TOPOLOGY"))
-    status = None if present is not None or typical or socket_path is None else _status_of(socket_path)
+    status = None if present is not None or typical else status_if_running(socket_path)
     if present is None and status is None and (imagined or graph is not None):
         what = "--add extends" if imagined else "--graph draws"
         raise click.UsageError(f"{what} a mesh: start a node, or give a topology too")
@@ -133,14 +134,6 @@ def run_plan(
     if verbose:
         _show_details(console, whole.name, [one for one, _ in found], known.parts)
     console.print(_trust(status, mesh, setting))
-
-
-def _status_of(socket_path: Path) -> NodeStatus | None:
-    """Return the status of this machine's node, or None if none is running."""
-    try:
-        return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
-    except NoNodeError:
-        return None
 
 
 def _setting(mesh: PresentMachines, topology: Topology, model: _Model, context_tokens: int | None) -> Setting:

@@ -247,7 +247,7 @@ def _wait_until_served(
     with showing(console) as show:
         while node_runs(socket_path) if node is None else node.poll() is None:
             try:
-                status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+                status = NodeClient(socket_path).status()
             except NoNodeError:
                 show([Step(starting_activity(socket_path) or "starting this machine's node")])
             else:

@@ -86,7 +86,7 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
 
 def choose_model(socket_path: Path) -> str:
     """Let the user of a running node choose among its models and the recommended ones. Returns a name."""
-    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    status = NodeClient(socket_path).status()
     present = [model for model in status.local_models if model.kind == "generate"][:_PRESENT_MAX]
     choices = {model.name: f"on {model.node}" for model in present}
     for model, why in ((best_for(status), "the best that fits"), (RECOMMENDED[0], "the smallest")):

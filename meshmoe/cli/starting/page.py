@@ -59,8 +59,7 @@ def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None
 
 def new_link(client: NodeClient) -> Link:
     """Ask a node for its page's address and a secret. Raises `MeshmoeError`."""
-    with client.post("/mesh/page") as lines:
-        return msgspec.json.decode("".join(lines), type=Link)
+    return msgspec.json.decode(client.post("/mesh/page"), type=Link)
 
 
 def _open_in_browser(address: str) -> bool:

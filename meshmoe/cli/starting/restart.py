@@ -55,14 +55,11 @@ def restart(socket_path: Path) -> None:
 
 
 def _ask_to_restart(client: NodeClient, show: Callable[[str], None], console: Console) -> None:
-    with client.post("/mesh/restart?cancel_on_disconnect=true") as lines:
-        for line in lines:
-            step = msgspec.json.decode(line)
-            raise_if_error(step)
-            if step.get("remaining"):
-                show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
-            elif step.get("is_warning"):
-                console.print(f"warning: {step['text']}", style="yellow", markup=False)
+    for step in client.post_steps("/mesh/restart?cancel_on_disconnect=true"):
+        if step.get("remaining"):
+            show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
+        elif step.get("is_warning"):
+            console.print(f"warning: {step['text']}", style="yellow", markup=False)
 
 
 def _wait_until_back(client: NodeClient, asked_s: float, console: Console) -> NodeStatus | None:
