@@ -17,13 +17,13 @@ from typing import Any
 
 import msgspec
 
-from meshmoe.status.schema import NodeStatus
 from meshmoe.client.answer import places_of
 from meshmoe.client.failover import Nodes
 from meshmoe.core import local_socket
 from meshmoe.core.errors import NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
 from meshmoe.core.process.starting import crash_log, no_node_error
+from meshmoe.status.schema import NodeStatus
 
 _CONNECT_S_MAX = 5.0
 STATUS_S_MAX = 15.0

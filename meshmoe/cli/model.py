@@ -14,11 +14,7 @@ from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.manage.served import named_or_served
 from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import showing, switch_steps
-from meshmoe.core.errors import (
-    CheckpointError,
-    MeshmoeError,
-    NoNodeError,
-    RequestError)
+from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, RequestError
 from meshmoe.core.files import cache_dir
 from meshmoe.library.matching import Match
 from meshmoe.library.places import find_named, is_short_name

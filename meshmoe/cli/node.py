@@ -20,9 +20,9 @@ from rich.table import Table
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import option, socket_option
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, raise_if_error
+from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError
 from meshmoe.mesh.admission.status import TokenStatus
-from meshmoe.status.schema import LeaveProgress, NodeStatus
+from meshmoe.status.schema import LeaveProgress
 
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 

@@ -7,7 +7,7 @@ has seen. Unless all layers are kept at home, each node's tokens take the route 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -45,7 +45,7 @@ from meshmoe.native.packed_files import are_experts_large
 from meshmoe.planning.agreed import agreed
 from meshmoe.planning.gpu_speeds import with_gpu
 from meshmoe.planning.machines import describe, offer_of
-from meshmoe.planning.policies import Policy, all_policies
+from meshmoe.planning.policies import POLICIES
 from meshmoe.planning.recorded import Recorded, halves
 from meshmoe.planning.topology import Topology, TopologyNode, links_of
 from meshmoe.routes.stages import RESPONSE_TOKENS
@@ -303,17 +303,16 @@ def _tokens(windows: Sequence[NDArray[np.integer]]) -> Calls:
     return np.concatenate([one.reshape(-1, *one.shape[2:]) for one in windows]).astype(np.int16)
 
 
-def policy_placements(setting: Setting, policies: Sequence[Policy]) -> dict[str, Mask]:
-    """Return the placement of each given policy."""
+def policy_placements(setting: Setting, policies: Iterable[str]) -> dict[str, Mask]:
+    """Return the placement of each of some `POLICIES`."""
     mesh = setting.mesh()
     demand = np.stack([count_calls(setting.model, setting.fit[name]) for name in mesh.nodes])
-    return {policy.name: policy.place(mesh, demand) for policy in policies}
+    return {name: POLICIES[name](mesh, demand) for name in policies}
 
 
-def placements(setting: Setting, policies: Sequence[Policy] | None = None) -> dict[str, Mask]:
+def placements(setting: Setting, policies: Iterable[str] = POLICIES) -> dict[str, Mask]:
     """Return each policy's placement. The last one is the plan that a real mesh would agree on."""
-    found = policy_placements(setting, all_policies() if policies is None else policies)
-    return found | {OURS: _own_placement(setting)}
+    return policy_placements(setting, policies) | {OURS: _own_placement(setting)}
 
 
 def _own_placement(setting: Setting) -> Mask:
@@ -391,7 +390,7 @@ def _of_home(mesh: MeshCosts, held: Mask, times: TokenTimes, home: int) -> tuple
     return float(times.token_s[home]), float(np.quantile(every_s, 0.99)), float(rounds), hit, float(wire_bytes)
 
 
-def forecast(setting: Setting, policies: Sequence[Policy] | None = None) -> list[tuple[Forecast, Mask]]:
+def forecast(setting: Setting, policies: Iterable[str] = POLICIES) -> list[tuple[Forecast, Mask]]:
     """Predict the mesh's performance under some policies, by default all. meshmoe's own policy follows them."""
     return [(_forecast(setting, name, held), held) for name, held in placements(setting, policies).items()]
 

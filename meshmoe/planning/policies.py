@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,24 +17,11 @@ from numpy.typing import NDArray
 from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes
 from meshmoe.planning.dancemoe import dancemoe_placement
 
+type Policy = Callable[[MeshCosts, Floats], Mask]
+"""Returns a ``[nodes, layers, experts]`` placement that covers every expert and exceeds no node's capacity.
 
-class Policy(Protocol):
-    """A policy that decides which nodes hold which experts."""
-
-    @property
-    def name(self) -> str:
-        """The name shown in tables."""
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Return a ``[nodes, layers, experts]`` placement that covers every expert and exceeds no node's capacity.
-
-        Args:
-            mesh: The mesh's sizes and costs.
-            demand: How often each node calls each expert, in the same shape.
-
-        Raises:
-            ValueError: The nodes cannot hold the model together.
-        """
+It is given how often each node calls each expert, in that shape. It raises `ValueError` if the model does not fit.
+"""
 
 
 def _no_holders(mesh: MeshCosts) -> Mask:
@@ -54,24 +41,20 @@ def layer_bytes(model: ModelBytes) -> Ints:
     return sizes
 
 
-def _spread_slots(mesh: MeshCosts, capacity_bytes: Ints) -> Ints:
+def _spread_slots(mesh: MeshCosts) -> Ints:
     """Divide each node's capacity among the layers, so that all layers get the same relative number of slots.
 
     The published policies give every layer the same number of physical experts. Capacities here are arbitrary, so each
     next slot goes to the layer with the fewest slots per expert, on the node whose share of that layer is smallest
     relative to its capacity. A node never gets more slots in a layer than the layer has experts.
 
-    Args:
-        mesh: Provides the sizes.
-        capacity_bytes: Each node's capacity, ``[nodes]``.
-
     Returns:
         ``[nodes, layers]``.
     """
     sizes = layer_bytes(mesh.model).tolist()
     count = mesh.model.exists.sum(axis=1).tolist()
-    capacities = capacity_bytes.tolist()
-    room = capacity_bytes.astype(np.int64).tolist()
+    capacities = mesh.capacity_bytes.tolist()
+    room = mesh.capacity_bytes.astype(np.int64).tolist()
     slots = [[0] * len(room) for _ in sizes]
     open_layers = [(0.0, layer) for layer in range(len(sizes))]  # a heap, by slots per expert
     while open_layers:
@@ -100,7 +83,7 @@ def balance(mesh: MeshCosts, demand: Floats, spread: Callable[[Floats, Ints, NDA
         ValueError: An expert cannot be covered.
     """
     holders = _no_holders(mesh)
-    slots = _spread_slots(mesh, mesh.capacity_bytes)
+    slots = _spread_slots(mesh)
     load = demand.sum(axis=0) + 1e-12
     for layer in range(len(mesh.model.expert_bytes)):
         count = int(mesh.model.exists[layer].sum())
@@ -150,7 +133,7 @@ def _least_called_first(experts: Mask, calls: Floats) -> deque[tuple[int, int]]:
     return deque((layer, index) for layer, index in found.tolist())
 
 
-def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) -> list[list[int]]:
+def pack(loads: Floats, room: Ints) -> list[list[int]]:
     """Balanced packing: put each item, heaviest first, into the open bin with the lowest load relative to its size.
 
     With equal bins this is EPLB's ``balanced_packing`` and SmartMoE's greedy balance. Our adaptation to unequal bins
@@ -159,7 +142,6 @@ def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) ->
     Args:
         loads: The load of each item, ``[items]``.
         room: The number of items that each bin can take, ``[bins]``.
-        allowed: The permitted bins of each item, ``[items, bins]``. The caller must keep copies of an item apart.
 
     Returns:
         The items of each bin. An item that fits nowhere is left out.
@@ -167,7 +149,7 @@ def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) ->
     taken: list[list[int]] = [[] for _ in room]
     load = np.zeros(len(room))
     for item in np.argsort(-loads, kind="stable"):
-        able = [b for b in range(len(room)) if len(taken[b]) < room[b] and (allowed is None or allowed[item, b])]
+        able = [b for b in range(len(room)) if len(taken[b]) < room[b]]
         if able:
             machine = min(able, key=lambda b: (float(load[b] / room[b]), b))
             taken[machine].append(int(item))
@@ -175,69 +157,46 @@ def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) ->
     return taken
 
 
-class Uniform:
+def _uniform(mesh: MeshCosts, demand: Floats) -> Mask:
     """Expert parallelism as frameworks do it: every layer cut into contiguous shares, no copies.
 
     Source: GShard (arXiv 2006.16668). Adaptation: shares follow capacities.
     """
-
-    name = "uniform"
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Give every expert exactly one holder."""
-        model = mesh.model
-        holders = _no_holders(mesh)
-        slots = _spread_slots(mesh, mesh.capacity_bytes)
-        for layer in range(len(model.expert_bytes)):
-            count = int(model.exists[layer].sum())
-            ends = np.round(np.cumsum(slots[:, layer]) * count / max(1, int(slots[:, layer].sum()))).astype(int)
-            for node, (start, end) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
-                holders[node, layer, start : min(end, start + slots[node, layer])] = True
-        return _cover(mesh, holders, np.zeros(holders.shape))
+    model = mesh.model
+    holders = _no_holders(mesh)
+    slots = _spread_slots(mesh)
+    for layer in range(len(model.expert_bytes)):
+        count = int(model.exists[layer].sum())
+        ends = np.round(np.cumsum(slots[:, layer]) * count / max(1, int(slots[:, layer].sum()))).astype(int)
+        for node, (start, end) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
+            holders[node, layer, start : min(end, start + slots[node, layer])] = True
+    return _cover(mesh, holders, np.zeros(holders.shape))
 
 
-class Redundance:
-    """`Uniform`, with the remaining memory filled by random copies.
+def _redundance(mesh: MeshCosts, demand: Floats) -> Mask:
+    """`_uniform`, with the remaining memory filled by random copies.
 
     Source: the baseline of that name in DanceMoE (arXiv 2508.12851), which we read as copies that ignore usage.
     """
-
-    name = "redundance"
-
-    def __init__(self, seed: int = 0) -> None:
-        """Seed the random choice of copies."""
-        self._seed = seed
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Fill every node."""
-        holders = Uniform().place(mesh, demand)
-        rng = np.random.default_rng(self._seed)
-        sizes = mesh.model.expert_bytes
-        for node, capacity in enumerate(mesh.capacity_bytes):
-            room = int(capacity) - int(sizes[holders[node]].sum())
-            absent = np.argwhere(~holders[node] & mesh.model.exists)
-            for layer, expert in rng.permutation(absent):
-                if sizes[layer, expert] <= room:
-                    holders[node, layer, expert] = True
-                    room -= int(sizes[layer, expert])
-        return holders
+    holders = _uniform(mesh, demand)
+    rng = np.random.default_rng(0)
+    sizes = mesh.model.expert_bytes
+    for node, capacity in enumerate(mesh.capacity_bytes):
+        room = int(capacity) - int(sizes[holders[node]].sum())
+        absent = np.argwhere(~holders[node] & mesh.model.exists)
+        for layer, expert in rng.permutation(absent):
+            if sizes[layer, expert] <= room:
+                holders[node, layer, expert] = True
+                room -= int(sizes[layer, expert])
+    return holders
 
 
-class SmartMoE:
-    """Every layer's experts, most called first, each to the node with the least load so far.
+def _smartmoe(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
+    """Give a layer's experts, most called first, each to the node with the least load so far.
 
     Source: the online placement of SmartMoE (Zhai et al., USENIX ATC 2023), whose search over parallel strategies has
     no counterpart here. Adaptation: load and number of experts are measured by a node's capacity.
     """
-
-    name = "SmartMoE"
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Give every expert exactly one holder."""
-        return balance(mesh, demand, _spread_load)
-
-
-def _spread_load(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     for node, experts in enumerate(pack(load, slots)):
         held[node, experts] = True
 
@@ -272,35 +231,17 @@ def _place_copies(load: Floats, copies: Ints, held: NDArray[np.bool_], room: Int
             used[node] += share[expert]
 
 
-class GlobalEplb:
+def _global_eplb(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     """EPLB's global policy: copies and packing over all nodes at once (adapted to unequal capacity)."""
-
-    name = "EPLB global"
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Fill every node, as long as more copies are useful."""
-        return balance(mesh, demand, _spread)
-
-
-def _spread(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     _place_copies(load, _replicate(load, int(slots.sum()), len(slots)), held, slots)
 
 
-class _HierarchicalEplb:
+def _hierarchical_eplb(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     """EPLB's hierarchical policy: whole groups of experts are packed onto nodes first, then copies are made.
 
     Adaptation: EPLB makes copies within a node, over its devices. A node here is one device, where a second copy is of
     no use, so the slots that the groups leave free take the most loaded experts of other nodes.
     """
-
-    name = "EPLB hierarchical"
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Fill every node, as long as more copies are useful."""
-        return balance(mesh, demand, _spread_groups)
-
-
-def _spread_groups(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     groups = next(g for g in range(min(_GROUPS, len(load)), 0, -1) if len(load) % g == 0)
     members = np.arange(len(load)).reshape(groups, -1)
     for node, packed in enumerate(pack(load[members].sum(axis=1), slots // members.shape[1])):
@@ -311,19 +252,20 @@ def _spread_groups(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     _place_copies(load, np.maximum(copies, held.sum(axis=0)), held, slots)
 
 
-class DanceMoE:
+def _dancemoe(mesh: MeshCosts, demand: Floats) -> Mask:
     """Allocate slots to layers by entropy, fill them with the most called experts, then repair coverage.
 
     Source: DanceMoE (arXiv 2508.12851). Its two algorithms are in `meshmoe.planning.dancemoe`.
     """
-
-    name = "DanceMoE"
-
-    def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Fill every node."""
-        return _cover(mesh, dancemoe_placement(mesh, demand), demand)  # only where a layer has too few slots
+    return _cover(mesh, dancemoe_placement(mesh, demand), demand)  # only where a layer has too few slots
 
 
-def all_policies() -> tuple[Policy, ...]:
-    """Return all baseline policies."""
-    return (Uniform(), Redundance(), SmartMoE(), GlobalEplb(), _HierarchicalEplb(), DanceMoE())
+POLICIES: dict[str, Policy] = {
+    "uniform": _uniform,
+    "redundance": _redundance,
+    "SmartMoE": partial(balance, spread=_smartmoe),
+    "EPLB global": partial(balance, spread=_global_eplb),
+    "EPLB hierarchical": partial(balance, spread=_hierarchical_eplb),
+    "DanceMoE": _dancemoe,
+}
+"""The baselines, by their names in tables."""

@@ -3,6 +3,7 @@
 import re
 import sys
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -20,7 +21,8 @@ def test_the_example_is_what_plan_prints(tmp_path, monkeypatch):
     blocks = dict(re.findall(r"```(toml|text)\n(.*?)```", page, re.DOTALL))
     (tmp_path / "home.toml").write_text(blocks["toml"])
     replica = full_size(REPLICAS["gemma-4"], tmp_path)
-    monkeypatch.setattr("meshmoe.cli.plan.prediction.on_hub", lambda _: nullcontext(replica))
+    monkeypatch.setattr("meshmoe.library.hub.parts.looked_up", lambda *_: nullcontext(()))
+    monkeypatch.setattr("meshmoe.library.hub.parts.HubParts", lambda: SimpleNamespace(weights=replica))
     result = CliRunner().invoke(cli, ["plan", str(tmp_path / "home.toml"), "gemma4:26b"], env={"COLUMNS": "100"})
     sys.stdout.write(result.output)
     assert result.exit_code == 0

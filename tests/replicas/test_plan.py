@@ -136,7 +136,7 @@ def test_model_info_gives_the_bytes_that_a_token_reads(model):
 
 @pytest.mark.parametrize(("model", "name"), CASES, indirect=["model"], scope="module")
 def test_predicted_speeds_are_near_those_of_simple_arithmetic(model, name, monkeypatch):
-    monkeypatch.setattr("meshmoe.planning.forecast.all_policies", tuple)  # The baselines would take most of the time.
+    monkeypatch.setattr("meshmoe.cli.plan.prediction.POLICIES", ())  # The baselines would take most of the time.
     topology = parse_topology(*read_data_file("topology", name, "topology"))
     (ours,) = output_of("plan", name, model.file, "--json")
     expected_s = simple_token_s(model, topology)

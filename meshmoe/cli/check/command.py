@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import click
-import msgspec
 import trio
 from rich.console import Console
 
@@ -27,7 +26,6 @@ from meshmoe.core.files import at_home, decode_text
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 from meshmoe.library.places import find_named, needs_download
-from meshmoe.status.schema import NodeStatus
 
 _TEXT_BYTES_MAX = 2 << 20
 

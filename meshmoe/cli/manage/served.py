@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import msgspec
-
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import MODEL
 from meshmoe.core.errors import NoNodeError

@@ -51,7 +51,7 @@ from meshmoe.state.paths import shipped_names
 @click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
 @socket_option
 def plan(
-    topology: str | None, model: Path | str | None, named: str | None = None, context: str | None = None, **options: Any
+    topology: str | None, model: Path | str | None, named: str | None, context: str | None, **options: Any
 ) -> None:
     """Predict what some machines would do with a model, before you buy or download anything.
 

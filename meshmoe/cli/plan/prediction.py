@@ -17,10 +17,8 @@ from rich.console import Console
 from rich.table import Table
 
 from meshmoe.cli.manage.served import status_if_running
-from meshmoe.cli.client import NodeClient
-from meshmoe.cli.manage.on_hub import on_hub
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import ConfigError, NoNodeError
+from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import NodeId, in_words
 from meshmoe.core.units import format_duration, format_size
@@ -43,6 +41,7 @@ from meshmoe.planning.forecast import (
     profiles_of,
     setting_of,
 )
+from meshmoe.planning.policies import POLICIES
 from meshmoe.planning.recorded import Recorded, even_use, load_recorded
 from meshmoe.planning.running import PresentMachines, running_mesh
 from meshmoe.planning.topology import Topology, TopologyNode, parse_machine, parse_topology, with_machine
@@ -90,11 +89,11 @@ def run_plan(
     trace: str | None,
     as_json: bool,
     graph: Path | None,
-    verbose: bool = False,
-    context_tokens: int | None = None,
-    added: Sequence[str] = (),
-    typical: bool = False,
-    socket_path: Path | None = None,
+    verbose: bool,
+    context_tokens: int | None,
+    added: Sequence[str],
+    typical: bool,
+    socket_path: Path,
 ) -> None:
     """Run ``meshmoe plan``. Its ``--help`` describes the arguments. A ``model`` that is a string is on the hub."""
     imagined = list(map(parse_machine, added))
@@ -120,7 +119,7 @@ def run_plan(
         return
     whole = reduce(with_machine, imagined, mesh.topology)
     setting = _setting(mesh, whole, known, context_tokens)
-    found = forecast(setting, None if verbose or as_json else ())
+    found = forecast(setting, POLICIES if verbose or as_json else ())
     if graph is not None:
         graph.write_text(svg(whole, setting, *found[-1]), encoding="utf-8")
     if as_json:
@@ -185,7 +184,9 @@ def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool, n
     recorded = load_recorded(trace or "edge-12m")
     with ExitStack() as stack:
         if isinstance(model, str):
-            source = stack.enter_context(on_hub(model))
+            from meshmoe.library.hub.parts import HubParts, looked_up  # slow to import
+
+            source = HubParts(*stack.enter_context(looked_up(model, cache_dir()))).weights
         else:
             source = open_model(model or bundled_model_dir(), cache_dir())
         sizes = placement_sizes(source)

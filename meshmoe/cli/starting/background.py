@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 
 import click
-import msgspec
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command

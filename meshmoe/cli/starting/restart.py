@@ -17,7 +17,7 @@ from meshmoe.cli.progress import Step, showing, steps
 from meshmoe.cli.starting.background import is_up
 from meshmoe.cli.starting.crashes import LOG_FILE
 from meshmoe.cli.starting.terminal import node_runs
-from meshmoe.core.errors import MeshmoeError, NoNodeError, raise_if_error
+from meshmoe.core.errors import MeshmoeError, NoNodeError
 from meshmoe.core.process.starting import last_error, starting_activity
 from meshmoe.status.schema import NodeStatus
 

@@ -38,7 +38,7 @@ from meshmoe.library.needs import placement_sizes
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.planning.forecast import layer_ranges, policy_placements, profiles_of, setting_of
-from meshmoe.planning.policies import all_policies
+from meshmoe.planning.policies import POLICIES
 from meshmoe.planning.recorded import load_recorded
 from meshmoe.planning.topology import Topology, parse_topology
 from meshmoe.state.paths import read_data_file
@@ -134,14 +134,13 @@ def write_placements(
     Raises:
         ConfigError: There is no such policy, or the recorded routing is of another model.
     """
-    known = {policy.name: policy for policy in all_policies()}
     plain = {name: name.removesuffix(_WITH_PIPELINES) for name in policies}
     for name in plain.values():
-        if name not in known and name != _LAYER_RANGES:
-            raise ConfigError(f"--policy: there is no {name!r}: it is one of {', '.join(known)}, {_LAYER_RANGES}")
+        if name not in POLICIES and name != _LAYER_RANGES:
+            raise ConfigError(f"--policy: there is no {name!r}: it is one of {', '.join(POLICIES)}, {_LAYER_RANGES}")
     sizes = placement_sizes(Checkpoint.open(model or bundled_model_dir()))
     setting = setting_of(topology, profiles_of(topology), sizes, load_recorded(trace))
-    found = policy_placements(setting, [known[name] for name in plain.values() if name in known])
+    found = policy_placements(setting, [name for name in plain.values() if name in POLICIES])
     if _LAYER_RANGES in plain.values():
         found[_LAYER_RANGES] = layer_ranges(setting)
     placements = dict[str, FixedPlacement]()

@@ -23,7 +23,6 @@ from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, Mask, MeshC
 from meshmoe.mesh.placement.cost.token_time import token_times
 from meshmoe.mesh.placement.search.plan import cost_s, filled
 from meshmoe.planning.forecast import Setting, judged, placements, without_pipelines
-from meshmoe.planning.policies import all_policies
 from meshmoe.planning.recorded import Recorded, halves
 from meshmoe.planning.topology import LINK_PRESETS
 
@@ -134,7 +133,7 @@ def score_cell(setting: Setting, cell: Cell) -> list[Score]:
     """Fit every policy to one half of the routing and score it on the other. meshmoe's policy comes last."""
     scores = []
     started_s = time.thread_time()
-    for name, held in placements(setting, all_policies()).items():
+    for name, held in placements(setting).items():
         decide_s = time.thread_time() - started_s
         found = judged(setting, held)
         token_ms = 1e3 * float(found.token_s.mean())

@@ -6,7 +6,7 @@ import pytest
 from meshmoe.lab.bench.placement.compare import LINKS, REDUNDANCIES, Cell, cells, score_cell, setting_of_cell
 from meshmoe.lab.bench.placement.tables import score_tables, verdicts
 from meshmoe.mesh.placement.cost.inputs import count_calls
-from meshmoe.planning.policies import all_policies
+from meshmoe.planning.policies import POLICIES
 from meshmoe.planning.recorded import load_recorded
 
 
@@ -43,12 +43,12 @@ def test_ours_beats_the_published_on_a_published_models_routing():
     assert all(ours.token_ms < 0.95 * other.token_ms and ours.rounds < 0.2 * other.rounds for other in others)
 
 
-@pytest.mark.parametrize("policy", all_policies(), ids=lambda policy: policy.name)
+@pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("capacity", ["equal", "1:1:2"])
 def test_policies_hold_everything_within_their_capacity(policy, capacity):
     setting = setting_of_cell(load_recorded("edge-28m"), Cell("edge-28m", 1.2, capacity, "lan"))
     mesh = setting.mesh()
     demand = np.stack([count_calls(setting.model, setting.fit[name]) for name in mesh.nodes])
-    held = policy.place(mesh, demand)
+    held = POLICIES[policy](mesh, demand)
     assert held.any(axis=0).all()
     assert ((held * setting.model.expert_bytes).sum(axis=(1, 2)) <= mesh.capacity_bytes).all()
