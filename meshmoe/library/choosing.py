@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 from importlib import resources
-from itertools import combinations, groupby
+from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -66,21 +66,8 @@ def read_outline(source: WeightSource, weights: str = "published", dtype: str = 
     return ModelOutline(needs, replace(sizes, needs=needs), source.context_length)
 
 
-def encode_outlines(outlines: dict[str, ModelOutline]) -> bytes:
-    """Return the contents of ``recommended.json``, with one line for each short name."""
-    entries = (msgspec.json.encode({name: outline}, enc_hook=_encode)[1:-1] for name, outline in outlines.items())
-    return b"{\n" + b",\n".join(entries) + b"\n}\n"
-
-
-def _encode(value: range | np.ndarray[Any, Any]) -> Any:
-    """Encode a range by its ends, and an array by its runs of equal numbers."""
-    if isinstance(value, range):
-        return [value.start, value.stop]
-    runs = [(number, len(list(run))) for number, run in groupby(value.ravel().tolist())]
-    return {"shape": value.shape, "runs": runs}
-
-
 def _decode(kind: type, value: Any) -> Any:
+    """Decode a range from its ends, and an array from its runs of equal numbers."""
     if kind is range:
         return range(*value)
     numbers, counts = zip(*value["runs"], strict=True)
@@ -104,19 +91,17 @@ def fit_of(model: RecommendedModel, status: NodeStatus | None = None) -> MeshFit
     return (status and running_fit(status, needs)) or machine_fit(needs)
 
 
-def suggestions(
-    fit: Callable[[RecommendedModel], MeshFit] = fit_of, *, gpu_bytes: int = 0, offers: Sequence[MemoryOffer] = ()
-) -> list[RecommendedModel]:
+def suggestions(fit: Callable[[RecommendedModel], MeshFit], offers: Sequence[MemoryOffer]) -> list[RecommendedModel]:
     """List the recommended models that fit and are fast enough, the best one first.
 
     A model that needs a GPU must fit there as a whole, because every token reads all of its weights. The GPUs are those
-    of the ``offers`` that would compute it, and others that can hold ``gpu_bytes``.
+    of the ``offers`` that would compute it.
     """
 
     def is_fast(model: RecommendedModel) -> bool:
         needs = outline_of(model).needs
         usable = (usable_offer(offer, needs) for offer in offers)
-        vram_bytes = gpu_bytes + sum(offer.vram_bytes or offer.gpu_bytes or 0 for offer in usable)
+        vram_bytes = sum(offer.vram_bytes or offer.gpu_bytes or 0 for offer in usable)
         return not model.needs_gpu or needs.trunk_bytes + needs.expert_bytes <= vram_bytes
 
     return [model for model in reversed(RECOMMENDED) if is_fast(model) and fit(model).fits]
@@ -124,7 +109,7 @@ def suggestions(
 
 def _suggestions_for(status: NodeStatus | None) -> list[RecommendedModel]:
     offers = [] if status is None else [offer for _, offer in offers_of(status)]
-    return suggestions(lambda model: fit_of(model, status), offers=offers)
+    return suggestions(lambda model: fit_of(model, status), offers)
 
 
 def what_fits(status: NodeStatus | None = None) -> str:

@@ -6,7 +6,8 @@ import pytest
 from meshmoe.core.errors import ConfigError
 from meshmoe.mesh.placement.cost.gpu_memory import usual_miss_shares
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
-from meshmoe.planning.responses import RECORDED_EXPERTS, Bus, SimulatedGpu, load_exchanges
+from meshmoe.planning.responses import RECORDED_EXPERTS, load_exchanges
+from tests.planning.simulated_gpu import Bus, SimulatedGpu
 from tests.variants import slow_except
 
 SPARSE = "gemma-4-26b", "qwen3-30b", "gpt-oss-120b"

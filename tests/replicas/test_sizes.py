@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from packaging.requirements import Requirement
 
-from meshmoe.library.choosing import encode_outlines, outline_of, read_outline
+from meshmoe.library.choosing import outline_of, read_outline
 from meshmoe.library.mesh_fit import machine_fit
 from meshmoe.library.needs import needs_of
 from meshmoe.library.recommended import RECOMMENDED, recommended_model
@@ -23,7 +23,7 @@ from meshmoe.mesh.placement.cost.paging import paged_shares
 from meshmoe.mesh.placement.cost.token_time import token_times
 from tests.mesh.placement.meshes import agreed_on
 from tests.replicas.models import REPLICAS
-from tests.replicas.outlines import full_size
+from tests.replicas.outlines import encode_outlines, full_size
 
 pytestmark = pytest.mark.replicas
 

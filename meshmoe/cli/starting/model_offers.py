@@ -12,10 +12,8 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import click
-import msgspec
 import trio
 from rich.console import Console
 
@@ -70,7 +68,7 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     if was_member(state) or (state / CUSTODY_FILE).exists() or read_history(state).models:
         return None
     offer = _own_offer(settings)
-    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), offers=[offer])
+    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), [offer])
     found = [model for model in fitting if _has_disk_space(model)]
     if not found:
         return None
@@ -209,22 +207,18 @@ def _size_on_hub(name: str, console: Console) -> str:
     with console.status(f"looking up {name}"):
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.library.hub.lookup import look_up
+        from meshmoe.library.hub.parts import looked_up
 
-        cache_dir().mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:
-            size_bytes = look_up(str(name_to_pull(name)), None, Path(directory)).size_bytes
+        with looked_up(str(name_to_pull(name)), cache_dir()) as (listed, _):
+            size_bytes = listed.size_bytes
     return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.0f} MB"
 
 
 # -- a mesh that has grown ---------------------------------------------------------------------------------------------
 
 
-async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Console, flags: str = "") -> None:
-    """Name a better model whenever one fits after a machine has joined, until cancelled. Each is named only once.
-
-    ``flags`` ends the command that switches to it.
-    """
+async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Console) -> None:
+    """Name a better model whenever one fits after a machine has joined, until cancelled. Each is named only once."""
     nodes_before = 1
     named = set[RecommendedModel]()
     while True:
@@ -238,4 +232,4 @@ async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Co
         if model is not None and model not in named:
             named.add(model)
             console.print(f"a better model fits these {len(offers)} nodes ({model.download} to download):")
-            console.print(f"  {command(f'model use {model.name}{flags}')}", style="bold", markup=False)
+            console.print(f"  {command(f'model use {model.name}')}", style="bold", markup=False)

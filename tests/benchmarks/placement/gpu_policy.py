@@ -8,7 +8,8 @@ from time import perf_counter
 import numpy as np
 
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
-from meshmoe.planning.responses import NARROW_BUS, RECORDED_EXPERTS, WIDE_BUS, SimulatedGpu, load_exchanges
+from meshmoe.planning.responses import RECORDED_EXPERTS, load_exchanges
+from tests.planning.simulated_gpu import NARROW_BUS, WIDE_BUS, SimulatedGpu
 
 BUSES = {"PCIe 4.0 x16": WIDE_BUS, "the same, dear uploads": WIDE_BUS._replace(upload_cost=3.0), "3.0 x4": NARROW_BUS}
 

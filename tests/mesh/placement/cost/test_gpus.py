@@ -10,8 +10,9 @@ from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.router import Router
 from meshmoe.node.measure.gpu_misses import GpuMisses
 from meshmoe.planning.gpu_speeds import with_gpu
-from meshmoe.planning.responses import SimulatedGpu, load_exchanges
+from meshmoe.planning.responses import load_exchanges
 from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
+from tests.planning.simulated_gpu import SimulatedGpu
 
 BACK = range(4, 8)
 

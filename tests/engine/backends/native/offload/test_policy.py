@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
-from meshmoe.planning.responses import NARROW_BUS, WIDE_BUS, Bus, Exchange, SimulatedGpu, load_exchanges
+from meshmoe.planning.responses import Exchange, load_exchanges
+from tests.planning.simulated_gpu import NARROW_BUS, WIDE_BUS, Bus, SimulatedGpu
 
 LAYERS = 3
 EXPERTS = 8
