@@ -96,7 +96,7 @@ _DEFAULT_PORTS = range(DEFAULT_PORT - 1, DEFAULT_PORT + 3)
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
 @socket_option
-def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = False) -> None:
+def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool) -> None:
     """Check this machine, its node and its mesh, and suggest fixes.
 
     The exit code is 1 if `meshmoe join` would not start with the stored settings, or if the node refuses requests.

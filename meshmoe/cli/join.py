@@ -64,7 +64,7 @@ from meshmoe.cli.starting.own_mesh import (
     take_over_from_last_node,
 )
 from meshmoe.cli.starting.records import required_http
-from meshmoe.core.config import parse_capacity, parse_profile
+from meshmoe.core.config import Profile, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, at_home, cache_dir, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
@@ -81,14 +81,13 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.library.finding import Flags, Start, choose_model
 from meshmoe.library.history import absolute_path, log_following, log_using_peers, read_history
 from meshmoe.library.lm_studio import lm_studio_dirs
-from meshmoe.library.places import list_copies
+from meshmoe.library.places import list_copies, own_models_dir
 from meshmoe.model.files.ollama import ollama_dirs
 from meshmoe.network.addresses import LOOPBACK, everywhere, is_here_only
 from meshmoe.network.returning import is_returning, knows_members
 from meshmoe.node.new_mesh import set_mesh_aside
 from meshmoe.planning.topology import emulated_links
 from meshmoe.state.paths import (
-    data_dir,
     is_absent,
     own_state,
     read_data_file,
@@ -99,7 +98,9 @@ from meshmoe.state.paths import (
     was_member,
 )
 from meshmoe.state.security import has_api_keys, has_invited, member_keys, name_in_mesh, own_key_pair
-from meshmoe.state.settings import NodeSettings, auto_threads, auto_threads_max, capacity_of, default_node_name
+from meshmoe.state.settings import NodeSettings, auto_threads, auto_threads_max, default_node_name
+
+logger = logging.getLogger("meshmoe")
 
 _HELP = """Start a node on this machine.
 
@@ -151,19 +152,19 @@ def join(  # noqa: D103 - the help text stands above
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
-    context: str | None = None,
-    spare_experts: float = 0.4,
+    context: str | None,
+    spare_experts: float,
     local_memory: str | None,
-    memory: str | None = None,
+    memory: str | None,
     keep_alive: str,
     state: Path | None,
     links: str | None,
     discovery: bool | None,
     log_format: str,
     verbose: bool,
-    system_prompt: str | None = None,
-    reasoning: str | None = None,
-    shared_keep_alive: str | None = None,
+    system_prompt: str | None,
+    reasoning: str | None,
+    shared_keep_alive: str | None,
     **unparsed: Any,
 ) -> tuple[NodeSettings, Path | str | None] | None:
     if new_mesh and peers:
@@ -179,7 +180,7 @@ def join(  # noqa: D103 - the help text stands above
         resumed = None if new_mesh or peers else state_to_resume(state or state_dir(default_node_name()), socket_path)
         state = resumed or state
     node = node_id(name) if name is not None else _kept_name(state) or _name_of(resumed) or default_node_name()
-    machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
+    machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else Profile()
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
     warnings = list[str]()
     if http is not None and _outlasts_this_start():
@@ -187,7 +188,7 @@ def join(  # noqa: D103 - the help text stands above
     networks = tuple(map(parse_network, trusted_networks))
     if http is None and (networks or tls_cert is not None):
         raise ConfigError(f"{'--trust-network' if networks else '--tls-cert'} needs a port: add --http 0.0.0.0:11434")
-    flag = parse_capacity(capacity) if capacity is not None else None
+    own_capacity = parse_capacity(capacity) if capacity is not None else machine.parsed_capacity()
     state = state or state_dir(node)
     if draft_model is not None and parse_draft_mode(drafts).kind in ("off", "lookup"):
         raise ConfigError(f"--drafts {drafts} does not use a --draft-model: give only one of them")
@@ -199,7 +200,7 @@ def join(  # noqa: D103 - the help text stands above
     local_memory_bytes = None
     if local_memory is not None:
         local_memory_bytes = 0 if local_memory == "off" else parse_size(local_memory)
-    threads = threads or (machine.threads if machine is not None else None)
+    threads = threads or machine.threads
     sampling = {name: value for name in SAMPLING_DEFAULTS if (value := unparsed.pop(name, None)) is not None}
     settings = NodeSettings(
         node=node,
@@ -208,7 +209,7 @@ def join(  # noqa: D103 - the help text stands above
         advertise=_host(advertise) if advertise is not None else None,
         model=None,
         model_asked=model or "",
-        capacity=capacity_of(flag, machine),
+        capacity=own_capacity,
         drafts=parse_draft_mode(drafts),
         threads=threads or auto_threads(),
         threads_max=threads or auto_threads_max(),
@@ -225,7 +226,7 @@ def join(  # noqa: D103 - the help text stands above
         images_from=_places(images_from, warnings),
         local_models=tuple(_local_model(text, warnings) for text in local_models),
         defaults=RequestDefaults(system_prompt or "", reasoning, sampling),
-        models_dir=_models_dir(),
+        models_dir=own_models_dir(),
         ollama_dirs=ollama_dirs(),
         lm_studio_dirs=lm_studio_dirs(),
         offers_hub_cache=True,
@@ -261,8 +262,8 @@ def join(  # noqa: D103 - the help text stands above
     from meshmoe.cli.serve import live
 
     log = Log(log_format, verbose=verbose, node=node)
-    invocation = click.get_current_context(silent=True)
-    if invocation is not None and (keys := keys_from_settings(invocation)):
+    invocation = click.get_current_context()
+    if keys := keys_from_settings(invocation):
         log.console().print(f"from {settings_path()}: {', '.join(keys)}", markup=False, soft_wrap=True)
     with (
         own_state(state, socket_path),
@@ -273,14 +274,13 @@ def join(  # noqa: D103 - the help text stands above
         if peers:
             take_over_from_last_node(state, socket_path)
         move_chats(state, state)  # they return if they have followed the node to another name
-        if invocation is not None and isinstance(invocation.command, JoinCommand):
-            warnings += dropped_flags(invocation, state, node)
+        warnings += dropped_flags(invocation, state, node)
         if chosen_state is not None:
             note_chosen_state(chosen_state, socket_path)
         if resumed is not None:
-            logging.getLogger("meshmoe").info("returning to the mesh of the last start, as %s in %s", node, state)
+            logger.info("returning to the mesh of the last start, as %s in %s", node, state)
         for warning in warnings:
-            logging.getLogger("meshmoe").warning("%s", warning)
+            logger.warning("%s", warning)
         if not settings.insecure:
             own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
         if model is not None and start.follows is not None:
@@ -292,7 +292,7 @@ def join(  # noqa: D103 - the help text stands above
             settings = _with_draft_model(settings, draft_model, log.console(), note)
         note("")
         if new_mesh and (aside := set_mesh_aside(state)) is not None:
-            logging.getLogger("meshmoe").warning("starting a new mesh; to return to the old one, use --state %s", aside)
+            logger.warning("starting a new mesh; to return to the old one, use --state %s", aside)
         seeks_mesh = model is None and not new_mesh and not settings.no_model
         serve = partial(live, settings, discovery, log, seeks_mesh, note)
         try:
@@ -300,7 +300,7 @@ def join(  # noqa: D103 - the help text stands above
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise
-            logging.getLogger("meshmoe").warning("%s", cause(error))
+            logger.warning("%s", cause(error))
             sys.orig_argv = next_command_line()
             remove_background_note(socket_path)
             pass_on_sockets()
@@ -325,10 +325,8 @@ def _http_address(text: str, state: Path, *, keyed: bool) -> tuple[str, int]:
 
 def _outlasts_this_start() -> bool:
     """Return whether the API's port is one that a start at login opens: that of the settings, or of the service."""
-    context = click.get_current_context(silent=True)
-    if context is None or context.default_map is None:
-        return False
-    return "http" in context.default_map or BACKGROUND_VARIABLE in os.environ
+    stored = click.get_current_context().default_map
+    return stored is not None and ("http" in stored or BACKGROUND_VARIABLE in os.environ)
 
 
 def _lasting_key(given: str | None, file: Path | None, warnings: list[str]) -> str | None:
@@ -374,7 +372,7 @@ def _with_draft_model(settings: NodeSettings, text: str, console: Console, note:
         )
     except (MeshmoeError, OSError) as error:
         warning = f"--draft-model is off: {error}"
-        logging.getLogger("meshmoe").warning("%s", warning)
+        logger.warning("%s", warning)
         return dataclasses.replace(settings, draft_warning=warning)
 
 
@@ -387,14 +385,6 @@ def _local_model(text: str, warnings: list[str]) -> Path:
             raise
     warnings.append(f"--local-model {text} is missing, and is offered once it is there")
     return at_home(text)
-
-
-def _models_dir() -> Path | None:
-    """Return the directory of downloaded models, or None for a user without a home directory."""
-    try:
-        return data_dir() / "models"
-    except ConfigError:
-        return None
 
 
 def _kept_name(state: Path | None) -> NodeId | None:

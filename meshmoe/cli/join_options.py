@@ -71,8 +71,7 @@ def dry_run_with_flags(command: click.Command, flags: Sequence[str]) -> Any:
 
 def is_dry_run() -> bool:
     """Return whether the running command was called by `dry_run`."""
-    context = click.get_current_context(silent=True)
-    return context is not None and context.obj is _DRY_RUN
+    return click.get_current_context().obj is _DRY_RUN
 
 
 def keys_from_settings(context: click.Context) -> list[str]:

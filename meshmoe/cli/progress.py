@@ -271,11 +271,11 @@ def _pause_s(status: NodeStatus, least_s: float) -> float:
     return max(least_s, _PAUSE_S_PER_EXPERT * status.model.experts if status.model is not None else 0.0)
 
 
-def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings | None = None) -> None:
+def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings) -> None:
     """Print the command that joins another node, on a line of its own so that it is easy to copy.
 
-    With ``settings``, it includes the options that all nodes should share. If only this machine can reach the node, it
-    also gives the new node its own name, socket and ports. Only a terminal gets a token.
+    It includes the options that all nodes should share. If only this machine can reach the node, it also gives
+    the new node its own name, socket and ports. Only a terminal gets a token.
     """
     if not status.join_command or (status.secured and not console.is_terminal):  # logs end up in bug reports
         console.print(f"  add a machine: {command('token new')}", markup=False, soft_wrap=True)
@@ -283,12 +283,10 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
     own = next((peer.address for peer in status.peers if peer.is_self), "")
     host = own.rpartition(":")[0]
     is_local = is_here_only(host.strip("[]"))
-    options = []
-    if settings is not None:
-        shared: dict[str, str] = {"weights": settings.weights, "kv-cache-type": settings.kv_cache_type}
-        shared |= {"dtype": settings.dtype, "decode": settings.decode, "membership": settings.membership}
-        options = [f"--{flag} {value}" for flag, value in shared.items() if value not in ("auto", "published", "lan")]
-    if settings is not None and is_local:
+    shared: dict[str, str] = {"weights": settings.weights, "kv-cache-type": settings.kv_cache_type}
+    shared |= {"dtype": settings.dtype, "decode": settings.decode, "membership": settings.membership}
+    options = [f"--{flag} {value}" for flag, value in shared.items() if value not in ("auto", "published", "lan")]
+    if is_local:
         taken = {peer.node for peer in status.peers}
         sockets = settings.socket_path.absolute().parent
         names = (f"node{number}" for number in itertools.count(2))

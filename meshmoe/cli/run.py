@@ -127,10 +127,10 @@ def run(
     model: str | None,
     as_json: bool,
     socket_path: Path,
-    system_prompt: str | None = None,
-    nodes: tuple[str, ...] = (),
-    files: tuple[Path, ...] = (),
-    encoding: str = "",
+    system_prompt: str | None,
+    nodes: tuple[str, ...],
+    files: tuple[Path, ...],
+    encoding: str,
     **sampling: Any,
 ) -> None:
     """Generate a continuation of PROMPT, or a reply to it with --chat.
@@ -348,9 +348,6 @@ def _read_input(attachments: list[Attachment], encoding: str) -> str:
 
 def _image(file: Path) -> dict[str, Any]:
     """Encode an image file as a content part of a message."""
-    try:
-        data = base64.b64encode(file.read_bytes()).decode()
-    except OSError as error:
-        raise ConfigError(f"--image {file}: cannot read it: {error.strerror}") from None
+    data = base64.b64encode(open_attachment(file, "", "--image").data).decode()
     kind = mimetypes.guess_type(file.name)[0] or "image/png"  # the node detects the real type from the bytes
     return {"type": "image_url", "image_url": {"url": f"data:{kind};base64,{data}"}}

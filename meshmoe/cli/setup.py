@@ -41,7 +41,7 @@ _BOOTED_WITH_SYSTEMD = Path("/run/systemd/system")
 @click.command()
 @click.option("--remove", is_flag=True, help="Delete these files again. Run it before you uninstall meshmoe.")
 @click.pass_context
-def setup(context: click.Context, remove: bool = False) -> None:
+def setup(context: click.Context, remove: bool) -> None:
     """Install autostart, shell completions and the man page for this user.
 
     Autostart is a systemd unit on Linux, a launchd agent on macOS, and a script in the Startup folder on Windows.

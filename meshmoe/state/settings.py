@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 import psutil
 
 from meshmoe.chat.defaults import RequestDefaults
-from meshmoe.core.config import Capacity, LinkShape, Profile
+from meshmoe.core.config import Capacity, LinkShape
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
@@ -170,13 +170,6 @@ def default_node_name(host: str | None = None) -> NodeId:
     """Turn a host name, by default this machine's, into a valid node name."""
     name = re.sub(r"[^a-z0-9._-]", "-", (host or socket.gethostname()).split(".")[0].lower()).lstrip("._-")[:63]
     return node_id(name or "node")
-
-
-def capacity_of(flag: Capacity | None, profile: Profile | None) -> Capacity | None:
-    """Return the capacity given by the flag, or else by the profile."""
-    if flag is not None or profile is None:
-        return flag
-    return profile.parsed_capacity()
 
 
 # -- this machine's resources ------------------------------------------------------------------------------------------

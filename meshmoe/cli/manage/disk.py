@@ -90,7 +90,7 @@ class _Kept(NamedTuple):
 @click.option("--erase", is_flag=True, help="Delete everything, even chats, keys and settings, as before uninstalling.")
 @click.option("--yes", is_flag=True, help="Erase without asking.")
 @socket_option
-def disk(clean: bool, erase: bool, yes: bool, socket_path: Path | None = None) -> None:
+def disk(clean: bool, erase: bool, yes: bool, socket_path: Path) -> None:
     """List everything that meshmoe keeps on this machine, or delete it.
 
     `meshmoe rm MODEL` deletes one model. Your own model files and Ollama's are neither listed nor deleted. A directory
@@ -111,12 +111,10 @@ def disk(clean: bool, erase: bool, yes: bool, socket_path: Path | None = None) -
         click.echo(addressed("`meshmoe rm MODEL` deletes a model, --clean the caches, and --erase everything"))
 
 
-def _running_node(socket_path: Path | None) -> str:
+def _running_node(socket_path: Path) -> str:
     """Say where a node is running, or return an empty string. One that has its own ``--state`` shows at its socket."""
     if running := [state for state in state_dirs() if is_running(state)]:
         return f"in {running[0]}"
-    if socket_path is None:
-        return ""
     try:
         NodeClient(socket_path).get("/health")
     except (NoNodeError, ConfigError):

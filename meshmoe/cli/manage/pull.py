@@ -84,7 +84,7 @@ _BAR_S = 0.5
 @click.option("--to", "target", type=PATH, metavar="DIR", help="Directory to download into.")
 @click.option("--revision", metavar="REV", help="Branch, tag or commit, as in NAME@REV.  [default: the main branch]")
 @click.option("--json", "as_json", is_flag=True, help="Print the progress and the result as lines of JSON.")
-def pull(name: str, target: Path | None, revision: str | None, as_json: bool = False) -> None:
+def pull(name: str, target: Path | None, revision: str | None, as_json: bool) -> None:
     """Download or update a model from the Hugging Face hub or from Ollama's library.
 
     NAME is a recommended model such as gemma4:26b, a name from Ollama's library, OWNER/NAME, OWNER/NAME:TAG for one of

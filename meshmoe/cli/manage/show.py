@@ -153,7 +153,7 @@ def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, M
     source = open_model(path, cache_dir())
     if not isinstance(source, PartialStore) or not source.missing():
         load_tokenizer(source.directory)  # a node would refuse a model without one, too
-    return _describe_for(source, status)
+    return _describe(source, status)
 
 
 def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
@@ -163,16 +163,8 @@ def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, M
     with looked_up(name, cache_dir()) as (listed, work):
         if encoder := fetch_encoder_summary(listed, work):
             return encoder
-        found, needs = _describe_for(HubParts(listed, work).weights, status)
+        found, needs = _describe(HubParts(listed, work).weights, status)
     return msgspec.structs.replace(found, experts_here=0, experts_here_bytes=0, trunk_here=False), needs
-
-
-def _describe_for(source: WeightSource, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds]:
-    """Describe a model with the options of the running mesh, if there is one."""
-    from meshmoe.library.needs import needs_of
-
-    needs = needs_of(source, *shared_options(status))
-    return _describe(source, needs), needs
 
 
 def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
@@ -187,18 +179,18 @@ def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
     click.echo(f"It runs on one machine, and answers {ROUTES[found.kind]}{limit}.")
 
 
-def _describe(checkpoint: WeightSource, needs: ModelNeeds | None = None) -> ModelInfo:
-    """Collect the output of ``show``, without reading any weights. ``needs`` defaults to that with default options."""
+def _describe(checkpoint: WeightSource, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds]:
+    """Collect the output of ``show`` for the running mesh, if there is one, without reading any weights."""
     from meshmoe.library.needs import needs_of
 
     here = [expert for expert in checkpoint.experts() if checkpoint.has_expert(expert)]
     layers = checkpoint.layout.layers
     total_bytes = sum(layer.expert_bytes * layer.n_experts for layer in layers)
-    needs = needs or needs_of(checkpoint)
+    needs = needs_of(checkpoint, *shared_options(status))
     top_k = layers[0].top_k
     trunk_bytes = checkpoint.trunk_bytes - checkpoint.table_bytes
     touched = trunk_bytes + sum(layer.expert_bytes * (layer.top_k or 0) for layer in layers)
-    return ModelInfo(
+    found = ModelInfo(
         directory=checkpoint.origin,
         family=checkpoint.family,
         dtype=str(checkpoint.dtype).removeprefix("torch."),
@@ -224,6 +216,7 @@ def _describe(checkpoint: WeightSource, needs: ModelNeeds | None = None) -> Mode
         compact_memory_bytes=needs.compact_bytes,
         trunk_memory_bytes=needs.trunk_bytes,
     )
+    return found, needs
 
 
 def _fit(name: str, profile: Profile, needs: ModelNeeds) -> ProfileFit:

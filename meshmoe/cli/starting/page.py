@@ -33,7 +33,7 @@ class Link(msgspec.Struct):
 @click.option("--print", "only_print", is_flag=True, help="Print the link instead of opening a browser.")
 @click.option("--revoke", is_flag=True, help="Take the access from all browsers that have it. Their chats stay.")
 @socket_option
-def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None:
+def open_page(only_print: bool, socket_path: Path, revoke: bool) -> None:
     """Open the web page in your browser, to chat, download models and switch between them.
 
     The link has a secret that works once, within five minutes. That browser then keeps its access, also after a

@@ -11,7 +11,6 @@ import filecmp
 import logging
 import shutil
 import tempfile
-import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -28,11 +27,7 @@ from meshmoe.library.hub.remote import SMALL_FILES, HubFile, HubModel, hiding_pa
 from meshmoe.library.hub.resuming import fetch_one, part_path
 from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.files import local, ownership
-from meshmoe.model.files.names import (
-    HubName,
-    parse_hub_name,
-    stem_of,
-)
+from meshmoe.model.files.names import HubName, parse_hub_name, stem_of
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_cache import free_disk_space
@@ -150,18 +145,18 @@ def _missing(model: HubModel, directory: Path, work: Path, progress: Progress) -
     missing = []
     paths = {file: _current(file.local, directory, work) for file in model.all_files}
     here_bytes = sum(path.stat().st_size for path in paths.values() if path.is_file())
-    with summed("checking existing files", here_bytes, progress) as advance:
-        for file, path in paths.items():
-            is_there = _is_there(file, path.parent, model.commit)
-            if not is_there and path.parent != directory:  # staged for another revision
-                system.remove(path)
-                is_there = _is_there(file, directory, model.commit)
-            elif is_there and path.parent != directory:  # an earlier release may have staged it
-                ownership.note_staged(path, file.digest)
-            if is_there:
-                advance(file.size_bytes)
-            else:
-                missing.append(file)
+    advance = _summed("checking existing files", here_bytes, progress)
+    for file, path in paths.items():
+        is_there = _is_there(file, path.parent, model.commit)
+        if not is_there and path.parent != directory:  # staged for another revision
+            system.remove(path)
+            is_there = _is_there(file, directory, model.commit)
+        elif is_there and path.parent != directory:  # an earlier release may have staged it
+            ownership.note_staged(path, file.digest)
+        if is_there:
+            advance(file.size_bytes)
+        else:
+            missing.append(file)
     return missing
 
 
@@ -186,28 +181,28 @@ def _download(
     reader = model.reader()
     small = [file for file in missing if file.name in SMALL_FILES]
     large = sorted((file for file in missing if file not in small), key=lambda file: file in model.files)
-    with summed("fetching", model.size_bytes, progress) as advance:
-        advance(model.size_bytes - missing_bytes)
-        for file in small:
-            fetch_one(reader, file, work, advance)
-        if model.is_gguf and any(file in missing for file in model.files):
-            _check_gguf_heads(model, missing, reader, directory, work, advance)
-        elif large and not model.is_gguf and not is_assistant(work):
-            names = ["config.json", *(file.local for file in model.files if file.name in SMALL_FILES)]
-            with _with_unchanged(names, directory, work):
-                load_tokenizer(work)
-        if large and on_weights is not None and work == directory:
-            on_weights(
-                {one: part_path(one, work, model.commit) if one in large else work / one.local for one in model.files}
-            )
-        for file in large:
-            try:
-                with translate_errors(model.name):
-                    fetch_one(reader, file, work, advance)
-            except CheckpointError as error:
-                if file is not model.mtp:
-                    raise
-                logger.warning("%s is left out, which only costs speed: %s", file.name, error)
+    advance = _summed("fetching", model.size_bytes, progress)
+    advance(model.size_bytes - missing_bytes)
+    for file in small:
+        fetch_one(reader, file, work, advance)
+    if model.is_gguf and any(file in missing for file in model.files):
+        _check_gguf_heads(model, missing, reader, directory, work, advance)
+    elif large and not model.is_gguf and not is_assistant(work):
+        names = ["config.json", *(file.local for file in model.files if file.name in SMALL_FILES)]
+        with _with_unchanged(names, directory, work):
+            load_tokenizer(work)
+    if large and on_weights is not None and work == directory:
+        on_weights(
+            {one: part_path(one, work, model.commit) if one in large else work / one.local for one in model.files}
+        )
+    for file in large:
+        try:
+            with translate_errors(model.name):
+                fetch_one(reader, file, work, advance)
+        except CheckpointError as error:
+            if file is not model.mtp:
+                raise
+            logger.warning("%s is left out, which only costs speed: %s", file.name, error)
 
 
 @contextmanager
@@ -235,19 +230,16 @@ def _check_staged(model: HubModel, names: Sequence[str], directory: Path, work: 
         raise CheckpointError(f"{model.origin} cannot be served, so {directory} is unchanged: {error}") from None
 
 
-@contextmanager
-def summed(what: str, total_bytes: int, progress: Progress) -> Iterator[Callable[[int], None]]:
-    """Yield a thread-safe function that adds bytes to a running total and reports it to ``progress``."""
-    lock = threading.Lock()
+def _summed(what: str, total_bytes: int, progress: Progress) -> Callable[[int], None]:
+    """Return a function that adds bytes to a running total and reports it to ``progress``."""
     done_bytes = 0
 
     def advance(more_bytes: int) -> None:
         nonlocal done_bytes
-        with lock:
-            done_bytes += more_bytes
-            progress(what, done_bytes, total_bytes)
+        done_bytes += more_bytes
+        progress(what, done_bytes, total_bytes)
 
-    yield advance
+    return advance
 
 
 def _check_gguf_heads(

@@ -153,7 +153,7 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], directory
 def _gguf_model(reader: RangeReader, files: dict[str, HubFile], tag: str) -> HubModel:
     shards = choose_gguf(reader.name, files, tag)
     if "/" in tag or tag.lower().endswith(".gguf"):
-        tag = stem_of(shards[0])  # the form that nodes of release 8900a2f understand in an origin
+        tag = stem_of(shards[0])  # the form that stored origins have
     ggufs = [file for file in files if file.lower().endswith(".gguf")]
     beside = [file for file in ggufs if PurePosixPath(file).parent == PurePosixPath(shards[0]).parent]
     nearby = beside if any(map(is_mmproj, beside)) else ggufs

@@ -178,10 +178,14 @@ def write_heads(model: HubModel, directory: Path, read: ReadRange) -> None:
     """
     with ThreadPoolExecutor(ASKED_MAX) as pool:
         list(pool.map(lambda file: _write_head(file, directory / file.local, read), model.files))
-    if model.is_gguf:
+    if model.is_gguf:  # Its configuration depends on some tensors too.
         names = {file.local: file.name for file in model.files}
-        heads = GgufFiles(tuple(directory / name for name in names))
-        fill_config_tensors(heads, lambda name, offset_bytes, out: read(names[name], offset_bytes, out))
+        for place in GgufFiles(tuple(directory / name for name in names)).config_places:
+            content = bytearray(place.spec.size_bytes)
+            read(names[place.path.name], place.begin, memoryview(content))
+            with place.path.open("r+b") as file:
+                file.seek(place.begin)
+                file.write(content)
 
 
 def _write_head(file: HubFile, path: Path, read: ReadRange) -> None:
@@ -224,19 +228,6 @@ def _has_gguf_header(head: bytearray, size_bytes: int) -> bool:
             header.tensor()
         return file.tell() < len(head)
     return False
-
-
-def fill_config_tensors(heads: GgufFiles, read: ReadRange) -> None:
-    """Write the tensors that a GGUF model's configuration depends on into sparse files that hold only headers."""
-    for place in heads.config_places:
-        content = bytearray(place.spec.size_bytes)
-        with place.path.open("r+b") as file:
-            file.seek(place.begin)
-            present = file.read(len(content))
-            read(place.path.name, place.begin, memoryview(content))
-            if content != present:  # a write changes the file's fingerprint, on which resuming depends
-                file.seek(place.begin)
-                file.write(content)
 
 
 class TensorRange(NamedTuple):

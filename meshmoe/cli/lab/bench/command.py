@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
-from meshmoe.cli.lab.bench.console import EXISTING, turns_option
+from meshmoe.cli.lab.bench.console import EXISTING, json_option, turns_option
 from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
 from meshmoe.cli.lab.bench.http import http, start
 from meshmoe.cli.lab.bench.kernels import kernels
@@ -20,34 +19,7 @@ if TYPE_CHECKING:
     from meshmoe.lab.bench.placement.compare import Gap, Score
 
 
-_JSON = "Print all results as JSON."
-_JOIN = "Extra `meshmoe join` flags for the nodes."
-_MODEL = "Use this model instead of the bundled one."
-_MAX_TOKENS = "Tokens to generate per request."
 _TOPOLOGY = "The nodes and links: a topology file, or a name such as three-rooms."
-
-
-def _contest_options[Command: Callable[..., Any]](command: Command) -> Command:
-    """Add the options that choose the contestants of ``mesh``."""
-    for add in reversed(
-        (
-            click.option("--model", type=EXISTING, metavar="DIR", help=_MODEL),
-            click.option("--join", default="", metavar="FLAGS", help=_JOIN),
-            option(
-                "--compare", multiple=True, metavar="FLAGS", help="Also measure nodes with these flags, in alternation."
-            ),
-            option(
-                "--against",
-                multiple=True,
-                metavar="URL",
-                help="Also send the same requests to this OpenAI-compatible server, in alternation.",
-            ),
-            turns_option(),
-            click.option("--json", "as_json", is_flag=True, help=_JSON),
-        )
-    ):
-        command = add(command)
-    return command
 
 
 @click.group()
@@ -57,7 +29,7 @@ def bench() -> None:
 
 @bench.command()
 @click.option("--quick", is_flag=True, help="Run only a few configurations, in about a minute.")
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
+@json_option
 @click.option("--optimum/--no-optimum", default=True, help="Also compare with simulated annealing.")
 def placement(quick: bool, as_json: bool, optimum: bool) -> None:
     """Compare placement policies on recorded routing.
@@ -98,7 +70,7 @@ for command in (http, start, scale, kernels, gpu_report, gpu_serve, gpu_split):
     flag_value="0.0.0.0:7340",
     help="Answer measurements from other machines.",
 )
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
+@json_option
 def links(**options: Any) -> None:
     """Measure the latency and bandwidth from this machine to others.
 
@@ -116,7 +88,17 @@ def links(**options: Any) -> None:
 
 
 @bench.command()
-@_contest_options
+@click.option("--model", type=EXISTING, metavar="DIR", help="Use this model instead of the bundled one.")
+@click.option("--join", default="", metavar="FLAGS", help="Extra `meshmoe join` flags for the nodes.")
+@option("--compare", multiple=True, metavar="FLAGS", help="Also measure nodes with these flags, in alternation.")
+@option(
+    "--against",
+    multiple=True,
+    metavar="URL",
+    help="Also send the same requests to this OpenAI-compatible server, in alternation.",
+)
+@turns_option()
+@json_option
 @option("--topology", default="three-edge-servers", metavar="FILE", help=_TOPOLOGY)
 @option(
     "--links",
@@ -130,7 +112,7 @@ def links(**options: Any) -> None:
     multiple=True,
     help="Concurrent requests per node; 0 runs only one request at a time in all.  [default: 1, 4]",
 )
-@option("--max-tokens", type=click.IntRange(2), default=64, help=_MAX_TOKENS)
+@option("--max-tokens", type=click.IntRange(2), default=64, help="Tokens to generate per request.")
 @click.option("--prompt", "prompt_tokens", type=click.IntRange(0), default=0, help="Approximate tokens per prompt.")
 @option(
     "--adapt",
