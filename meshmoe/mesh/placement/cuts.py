@@ -43,7 +43,6 @@ class StagePrices:
         self, mesh: MeshCosts, home: int, costs: LayerCosts, layer_s: Floats, prompt: PromptCosts, moe_layers: Ints
     ) -> None:
         """``layer_s`` is ``[nodes, layers]`` for one row, and ``moe_layers`` has each layer's MoE index, or -1."""
-        assert mesh.prefill is not None
         model = mesh.model
         self._mesh = mesh
         self._home = home
@@ -174,7 +173,6 @@ class StagePrices:
     def copy_s(self, usual: Ints, cut: Ints) -> float:
         """Return the time per token to copy the KV cache of the layers in which a cut differs from the usual route."""
         mesh = self._mesh
-        assert mesh.prefill is not None
         moves = usual != cut
         if not mesh.prefill.moves_kv[[self._home, *usual[moves], *cut[moves]]].all():
             return math.inf

@@ -87,7 +87,6 @@ class Routes(NamedTuple):
         prefill: The route for long prompts, if that differs.
         token_s: The predicted time of a decode step without queues and overheads.
         paging_s: The part of it in which this node reads its disk.
-        long_chunks: Whether the chunks of a long prompt are larger than usual; see `Router.chunks`.
         paging: The nodes that read experts from their disks in decode steps.
     """
 
@@ -95,7 +94,6 @@ class Routes(NamedTuple):
     prefill: PrefillChoice | None = None
     token_s: float = 0.0
     paging_s: float = 0.0
-    long_chunks: bool = False
     paging: frozenset[NodeId] = frozenset()
 
 
@@ -183,27 +181,23 @@ class Router:
         layer_s = self._all_layers(costs.choices.layer_s[home], mesh.trunk_s)
         route = self._choose(mesh, costs, mesh.hop_s, layer_s, self.routes.decode)
         decode = tuple(mesh.nodes[node] for node in route)
-        prefill = None
-        long_chunks = False
-        if mesh.prefill is not None:
-            # Routes are compared for a long prompt, however short the recent ones were.
-            tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
-            usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
-            ungrouped = self._without_own_group(mesh, costs, route, tokens)
-            prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
-            self.prefill_bypasses_group = prefill is not None
-            prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
-            if prefill is not None and not self.prefill_bypasses_group:
-                shared = self._places(mesh, prefill.nodes)
-                # A prompt of medium length could not repay a change of routes, and would leave a node idle:
-                # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
-                if self._decodes_as_fast(mesh, usual, shared):
-                    route = shared
-                    decode = prefill.nodes
-                    prefill = None
-            for_prompts = decode if prefill is None else prefill.nodes
-            self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
-            long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
+        # Routes are compared for a long prompt, however short the recent ones were.
+        tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
+        usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
+        ungrouped = self._without_own_group(mesh, costs, route, tokens)
+        prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
+        self.prefill_bypasses_group = prefill is not None
+        prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
+        if prefill is not None and not self.prefill_bypasses_group:
+            shared = self._places(mesh, prefill.nodes)
+            # A prompt of medium length could not repay a change of routes, and would leave a node idle:
+            # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
+            if self._decodes_as_fast(mesh, usual, shared):
+                route = shared
+                decode = prefill.nodes
+                prefill = None
+        for_prompts = decode if prefill is None else prefill.nodes
+        self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
         self.overflow = self._overflow_routes(mesh, costs, layer_s, route)
         at = route[self._is_moe]
         layers = np.arange(len(at))
@@ -214,7 +208,6 @@ class Router:
             prefill=prefill,
             token_s=float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s),
             paging_s=float(waits_s[home]),
-            long_chunks=long_chunks,
             paging=frozenset(mesh.nodes[node] for node in np.flatnonzero(waits_s)),
         )
         return self.routes
@@ -348,8 +341,6 @@ class Router:
         self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, route: Ints
     ) -> list[tuple[NodeId, ...]]:
         """Return a series of routes, each the fastest on the nodes with more room than the previous one's smallest."""
-        if mesh.kv_tokens is None:
-            return []
         present = iter(self.overflow)
         routes = list[tuple[NodeId, ...]]()
         while True:
@@ -384,7 +375,6 @@ class Router:
 
     def _copy_s(self, mesh: MeshCosts, routes: Sequence[Sequence[NodeId]]) -> float:
         """Return the time to copy a token's KV cache between routes, over the slowest link between their nodes."""
-        assert mesh.prefill is not None
         places = np.unique([self._places(mesh, nodes) for nodes in routes])
         if not mesh.prefill.moves_kv[[mesh.nodes.index(self._node), *places]].all():
             return np.inf
@@ -491,7 +481,6 @@ def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:
     there = mesh.nodes.index(last)
     if here == there or mesh.has_gpu[there] or mesh.lacks_layers[there] or not mesh.model.vocabulary:
         return 0
-    assert mesh.prefill is not None
     rows = np.arange(1, _HEAD_ROWS_MAX + 1)
     # Beyond a few rows, multiplying takes longer than reading the head's weights.
     head_s = np.maximum(mesh.head_s[:, None], mesh.model.head_bytes * mesh.prefill.byte_s[:, None] * rows)

@@ -127,8 +127,6 @@ class PipelineRoutes:
             gpu_shares=router.gpu_shares,
             overflow=tuple(dict.fromkeys(map(self._pipelines, overflow))),
         )
-        if mesh.prefill is None:
-            return table
         token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
         return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
 

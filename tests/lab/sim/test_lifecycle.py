@@ -13,6 +13,7 @@ import pytest
 import meshmoe
 from meshmoe.lab.sim.protocols.weights.lifecycle import MODEL, Household, machine, run_lifecycle_seed
 from meshmoe.lab.sim.protocols.weights.serving import Truth
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS
 from meshmoe.mesh.placement.cost.request_time import request_times
 from tests.lab.sim.rules import RULES
 
@@ -163,7 +164,8 @@ def test_a_fast_machine_keeps_paging_beside_a_slow_one(seed, is_wired):
     home = Home(seed, machine(0.56, disk_slower=3), machine(0.56, slower=12), is_wired=is_wired, lengths=AGENT)
     assert home.counts["routes"] == 1, "its requests never left it, not even while the other was unmeasured"
     assert home.node("a").placement.planner.version == 1
-    assert set(home.routes.decode) == {"a"} and home.routes.long_chunks
+    assert set(home.routes.decode) == {"a"}
+    assert home.node("a").router.chunks[home.routes.decode].rows(8000) > CHUNK_ROWS
 
 
 @seeds()

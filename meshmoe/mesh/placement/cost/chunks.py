@@ -109,7 +109,6 @@ class ChunkCosts:
 
         It is infinite if a node whose layers change does not share KV blocks, or if a peer cannot hold them.
         """
-        assert self.mesh.prefill is not None
         changes = route != decode_route
         if not self.mesh.prefill.moves_kv[[home, *route[changes], *decode_route[changes]]].all():
             return math.inf
@@ -160,7 +159,7 @@ def stage_order(costs: LayerCosts) -> list[int]:
 
 
 def chunk_costs(mesh: MeshCosts, costs: LayerCosts, prompt_tokens: float, rows: int = CHUNK_ROWS) -> ChunkCosts:
-    """Price an average chunk of a prompt, of at most so many rows. The mesh must count prompts."""
+    """Price an average chunk of a prompt, of at most so many rows."""
     return _chunk_costs(mesh, costs, _prompt_calls_by_holder(mesh, costs), prompt_tokens, min(prompt_tokens, rows))
 
 
@@ -207,7 +206,7 @@ class PromptCosts:
     """What a prompt takes in chunks of each possible size."""
 
     def __init__(self, mesh: MeshCosts, costs: LayerCosts, tokens: float) -> None:
-        """Price a prompt of so many tokens. The mesh must count prompts."""
+        """Price a prompt of so many tokens."""
         self._mesh = mesh
         self._costs = costs
         self.tokens = tokens

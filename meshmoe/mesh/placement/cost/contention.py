@@ -49,46 +49,27 @@ def queues(mesh: MeshCosts, choices: RouteChoices) -> Queues:
     # A GPU's memory goes to the layers that it computes, so those are its fastest.
     work_s = np.where(mesh.has_gpu, np.minimum(work_s, choices.layer_s.min(axis=(0, 2))), work_s)
     routes = choose_routes(range(nodes), mesh.hop_s, *choices[:3], mesh.model.begins)
-    visits = _Visits.of(mesh, choices, routes, work_s)
+    homes = np.arange(nodes)
+    is_there = routes[:, None] == homes[:, None]  # [home, node, layer]
+    layer_s = np.where(is_there, choices.layer_s, 0.0)
+    places = np.column_stack([homes, routes, homes])
+    unqueued_s = mesh.hop_s[places[:, :-1], places[:, 1:]].sum(axis=1) + layer_s.sum(axis=1).sum(axis=1)
+    unqueued_s += choices.head_s
+    layers = is_there.sum(axis=2)
+    worked_s = np.minimum(layer_s, work_s[:, None]).sum(axis=2)
     asked_per_s = mesh.tokens_per_s * mesh.share * _work_per_token(mesh)
     wait_s = np.zeros((nodes, nodes))
     for _ in range(_ITERATIONS if asked_per_s.any() else 0):
-        token_s, spent_s = visits.with_waits(wait_s)
+        waited_s = layers * wait_s
+        token_s = unqueued_s + waited_s.sum(axis=1)
         # The share of the time that each home node's step spends on each node.
-        steps = spent_s * np.minimum(asked_per_s, 1 / token_s)[:, None]
+        steps = (worked_s + waited_s) * np.minimum(asked_per_s, 1 / token_s)[:, None]
         wait_s = work_s * (steps.sum(axis=0) - steps)
-    token_s, _ = visits.with_waits(wait_s)
-    return Queues(routes, token_s, wait_s)
+    return Queues(routes, unqueued_s + (layers * wait_s).sum(axis=1), wait_s)
 
 
 def _work_per_token(mesh: MeshCosts) -> float:
     """Return the work that a generated token and its share of the prompt cause, in decode steps."""
-    if mesh.prefill is None:
-        return 1.0
     row = row_times(mesh)
     decode_s = mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s
     return 1 + mesh.prefill.rows * float(np.mean((row.trunk_s + row.experts_s.mean(axis=1)) / decode_s))
-
-
-class _Visits(NamedTuple):
-    """For each home node's route: its time without queues, and its number of layers and its work on each node."""
-
-    token_s: Floats
-    layers: Ints
-    work_s: Floats
-
-    @classmethod
-    def of(cls, mesh: MeshCosts, choices: RouteChoices, routes: Ints, work_s: Floats) -> _Visits:
-        homes = np.arange(len(routes))
-        is_there = routes[:, None] == homes[:, None]  # [home, node, layer]
-        layer_s = np.where(is_there, choices.layer_s, 0.0)
-        places = np.column_stack([homes, routes, homes])
-        token_s = (
-            mesh.hop_s[places[:, :-1], places[:, 1:]].sum(axis=1) + layer_s.sum(axis=1).sum(axis=1) + choices.head_s
-        )
-        return cls(token_s, is_there.sum(axis=2), np.minimum(layer_s, work_s[:, None]).sum(axis=2))
-
-    def with_waits(self, wait_s: Floats) -> tuple[Floats, Floats]:
-        """Return the seconds per token, and those that a step spends on each node, if each layer waits so long."""
-        waited_s = self.layers * wait_s
-        return self.token_s + waited_s.sum(axis=1), self.work_s + waited_s

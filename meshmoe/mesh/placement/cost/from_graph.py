@@ -73,7 +73,7 @@ def mesh_of(
     read_s = each("read_s")
     disk_s = each("disk_s")
     memory_bytes = _stretched_memory(model, machines)
-    capacity_bytes, _ = capacities(model, memory_bytes, np.isfinite(disk_s), read_s + disk_s)
+    capacity_bytes = capacities(model, memory_bytes, np.isfinite(disk_s), read_s + disk_s)
     sample = uniform_calls(model) if calls is None or not len(calls) else calls[-CALLS_MAX:].astype(np.int16)
     if model.is_dense:
         sample = uniform_calls(model)[:_DENSE_CALLS]
@@ -118,7 +118,7 @@ def mesh_of(
         prefill=Prefill(prompt_rows * response_tokens, response_tokens, row_s, size_bytes * row_s, moves_kv),
         disks=DiskCosts(memory_bytes, size_bytes * disk_s, each("miss_share")) if np.isfinite(disk_s).any() else None,
         gpus=gpus if has_gpu.any() else None,
-        chunk_limits=each("rows_max").astype(np.int64),
+        rows_max=each("rows_max").astype(np.int64),
         kv_tokens=each("kv_tokens"),
         mtp_readers=those("mtp_reads_prompts"),
         layer_limits=layer_limits if lacks_layers.any() else None,
@@ -201,10 +201,8 @@ def _compact_parts(machines: Sequence[Machine], stretched_bytes: Ints) -> Floats
     return parts
 
 
-def capacities(
-    model: ModelBytes, memory_bytes: Ints, from_disk: Mask, paged_s: Floats | None = None
-) -> tuple[Ints, Floats]:
-    """Return the bytes of experts that each node takes on, and the fraction of them that fits in memory.
+def capacities(model: ModelBytes, memory_bytes: Ints, from_disk: Mask, paged_s: Floats) -> Ints:
+    """Return the bytes of experts that each node takes on.
 
     A node that cannot hold the whole model keeps `exchange_bytes` free, or at least the space for one expert. That
     space is used too if the model does not fit otherwise. If it still does not fit, the nodes that can page share the
@@ -212,19 +210,18 @@ def capacities(
     those seconds per byte.
     """
     total = model.total_bytes
-    everything = np.ones(len(memory_bytes))
     largest_bytes = int(model.expert_bytes.max())
     for free_bytes in ([exchange_bytes(int(size), largest_bytes) for size in memory_bytes], [largest_bytes]):
         usable = np.where(memory_bytes >= total, total, np.maximum(0, memory_bytes - free_bytes))
         if usable.sum() >= total:
-            return usable, everything
+            return usable
     lacking = total - int(memory_bytes.sum())
-    weights = np.where(from_disk, memory_bytes / (1.0 if paged_s is None else paged_s), 0.0)
+    weights = np.where(from_disk, memory_bytes / paged_s, 0.0)
     if lacking <= 0 or not weights.any():
-        return memory_bytes, everything
+        return memory_bytes
     excess = lacking + len(weights) * int(model.expert_bytes.max())  # round up per node
-    capacity = np.minimum(total, memory_bytes + excess * weights / weights.sum()).astype(np.int64)
-    return capacity, np.minimum(1.0, memory_bytes / np.maximum(1, capacity))
+    capacity: Ints = np.minimum(total, memory_bytes + excess * weights / weights.sum()).astype(np.int64)
+    return capacity
 
 
 def _links(graph: nx.Graph[NodeId], message_bytes: int) -> tuple[Floats, Floats]:

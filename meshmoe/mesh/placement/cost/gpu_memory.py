@@ -119,17 +119,13 @@ def _pooled(
 
 def _token_s(mesh: MeshCosts, parts: Floats, shares: Floats) -> float:
     """Estimate the mean time of a token and its share of the prompt. Nodes hold ``parts`` of the layers."""
-    experts_s = mesh.model.layer_reads * expert_times(mesh, shares)
-    trunk_s = mesh.trunk_s
-    hop_s = mesh.hop_s
-    if mesh.prefill is not None:
-        row = row_times(mesh, shares)
-        trunk_s = trunk_s + mesh.prefill.rows * row.trunk_s
-        experts_s = experts_s + mesh.prefill.rows * row.experts_s
+    row = row_times(mesh, shares)
+    trunk_s = mesh.trunk_s + mesh.prefill.rows * row.trunk_s
+    experts_s = mesh.model.layer_reads * expert_times(mesh, shares) + mesh.prefill.rows * row.experts_s
     nearest_s = np.where(np.eye(len(parts), dtype=bool), np.inf, mesh.ask_s).min(axis=1)
     elsewhere_s = (parts * experts_s).sum(axis=0) / np.maximum(1e-9, parts.sum(axis=0))
     layer_s = trunk_s[:, None] + parts * experts_s + (1 - parts) * elsewhere_s + (parts < 1) * nearest_s[:, None]
-    _, token_s = fastest_routes(hop_s, layer_s)
+    _, token_s = fastest_routes(mesh.hop_s, layer_s)
     return float(token_s @ mesh.share)
 
 
@@ -137,10 +133,9 @@ def expert_times(mesh: MeshCosts, on_gpu: Floats | None) -> Floats:
     """Return a decode step's time per called expert in memory, as ``[nodes, layers]``, given the `gpu_shares`."""
     if mesh.gpus is None or on_gpu is None:
         return np.repeat(mesh.expert_s[:, None], len(mesh.model.expert_bytes), axis=1)
-    factors = 1.0 if mesh.gpu_miss_factors is None else mesh.gpu_miss_factors[:, None]
     # A GPU that gains nothing by following the text still keeps the most called experts.
     most_missed = 1 - np.interp(on_gpu, np.linspace(0, 1, len(mesh.hit_shares)), mesh.hit_shares)
-    missed = np.minimum(most_missed, factors * usual_miss_shares(mesh.model, on_gpu))
+    missed = np.minimum(most_missed, mesh.gpu_miss_factors[:, None] * usual_miss_shares(mesh.model, on_gpu))
     # The CPU computes the missed experts while the GPU computes the others.
     times_s: Floats = np.maximum(mesh.gpus.expert_s[:, None], missed * mesh.gpus.cpu_expert_s[:, None])
     return times_s

@@ -212,7 +212,7 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     if np.isinf(together_s).all():
         return np.zeros(len(together_s))
     is_whole = np.asarray((held[some] | ~mesh.model.exists).all(axis=2))
-    if mesh.prefill is not None and mesh.prefill.rows:
+    if mesh.prefill.rows:
         row = row_times(mesh)
         experts_s = np.maximum(row.experts_s[some], _sole_holder_s(mesh, held, members, row))
         row_s = row.trunk_s[some, None] + experts_s
@@ -244,9 +244,7 @@ def saving(speedup: Floats) -> float:
     return float((1 - 1 / np.maximum(speedup, 1e-3)).sum())
 
 
-def groups_of(
-    mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[int] = (), *, in_place: bool = True
-) -> list[Group]:
+def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[int] = ()) -> list[Group]:
     """Choose the groups for a placement. The arguments are as for `speedups`.
 
     A group must save the margin, and so must each further member.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -59,8 +59,6 @@ CALLS_MAX = 1024
 CALLS = 64
 """The number of tokens that the cost model simulates. It is enough to estimate the time per token."""
 
-OWN_CALLS_MIN = 8
-"""A node with fewer tokens than this in a routing sample is represented by the whole sample."""
 
 type Link = tuple[float, float]
 """A link's round trip in seconds, and its bandwidth in bytes/s."""
@@ -366,20 +364,20 @@ class MeshCosts:
         context_bytes: The KV cache of all requests. A layer's share of it moves with that layer.
         wires: The links on which groups can form; None if there are none.
         always_grouped: The nodes that form a group even where it is slower (``--groups always``).
-        callers: ``[tokens]``, the home node of each token in ``calls``, or -1 for a node outside these costs. None if
-            the sample stands for all nodes alike.
-        demand: ``[nodes, layers, experts]``, the calls/s of each node's own requests. None if no node has any.
         storing: The nodes that can load every expert from their own disk.
         slowed: The nodes that are slower than usual for now, each with its `Machine.slowdown`.
-        prefill: The costs of prompts; None if they are not counted.
+        prefill: The costs of prompts.
         disks: The costs of paging; None if no node can page.
         gpus: The costs of GPUs; None if no node has one.
-        chunk_limits: The largest chunk of a prompt that each node accepts; None if they accept all.
-        kv_tokens: The longest sequence that each node's KV cache can hold; None if they can hold all.
+        rows_max: The largest chunk of a prompt that each node accepts.
+        kv_tokens: The longest sequence that each node's KV cache can hold.
         mtp_readers: The nodes with `Machine.mtp_reads_prompts`.
         layer_limits: The most layers for whose trunk and KV cache each node has memory; None if they have it for all.
         context_tokens: The context that the nodes' memory gives at least; 0 if that is not known.
-        gpu_miss_factors: Each node's `Machine.gpu_miss_factor`; None if all are 1.
+        gpu_miss_factors: Each node's `Machine.gpu_miss_factor`.
+        callers: ``[tokens]``, the home node of each token in ``calls``, or -1 for a node outside these costs. None if
+            the sample stands for all nodes alike.
+        demand: ``[nodes, layers, experts]``, the calls/s of each node's own requests. None if no node has any.
     """
 
     model: ModelBytes
@@ -394,22 +392,22 @@ class MeshCosts:
     share: Floats
     tokens_per_s: float
     calls: NDArray[np.int16]
-    context_bytes: float = 0.0
-    wires: Wires | None = None
-    always_grouped: frozenset[NodeId] = frozenset()
+    context_bytes: float
+    wires: Wires | None
+    always_grouped: frozenset[NodeId]
+    storing: frozenset[NodeId]
+    slowed: Mapping[NodeId, float]
+    prefill: Prefill
+    disks: DiskCosts | None
+    gpus: GpuCosts | None
+    rows_max: Ints
+    kv_tokens: Floats
+    mtp_readers: frozenset[NodeId]
+    layer_limits: Ints | None
+    context_tokens: int
+    gpu_miss_factors: Floats
     callers: Ints | None = None
     demand: Floats | None = None
-    storing: frozenset[NodeId] = frozenset()
-    slowed: Mapping[NodeId, float] = field(default_factory=dict)
-    prefill: Prefill | None = None
-    disks: DiskCosts | None = None
-    gpus: GpuCosts | None = None
-    chunk_limits: Ints | None = None
-    kv_tokens: Floats | None = None
-    mtp_readers: frozenset[NodeId] = frozenset()
-    layer_limits: Ints | None = None
-    context_tokens: int = 0
-    gpu_miss_factors: Floats | None = None
 
     @property
     def lacks_layers(self) -> Mask:
@@ -417,11 +415,6 @@ class MeshCosts:
         if self.layer_limits is None:
             return np.zeros(len(self.nodes), bool)
         return self.layer_limits < len(self.model.expert_bytes)
-
-    @property
-    def rows_max(self) -> Ints:
-        """The largest chunk of a prompt that each node accepts."""
-        return np.full(len(self.nodes), CHUNK_ROWS_MAX) if self.chunk_limits is None else self.chunk_limits
 
     @property
     def has_gpu(self) -> Mask:
@@ -441,8 +434,6 @@ class MeshCosts:
     @property
     def lacks_kv(self) -> Mask:
         """The nodes whose KV cache is too small for a request of the mean length."""
-        if self.kv_tokens is None or self.prefill is None:
-            return np.zeros(len(self.nodes), bool)
         return self.kv_tokens < self.prefill.prompt_tokens + self.prefill.response_tokens
 
     @property
@@ -454,11 +445,6 @@ class MeshCosts:
     def limit_bytes(self) -> Ints:
         """The most bytes of experts that a plan may assign to each node."""
         return np.where(self.can_page, self.model.total_bytes, self.capacity_bytes)
-
-    @property
-    def prompt_rows(self) -> float:
-        """The prefill rows per generated token."""
-        return 0.0 if self.prefill is None else self.prefill.rows
 
     def held_bytes(self, held: Mask) -> Ints:
         """Return the size of each node's experts in a placement."""
@@ -538,21 +524,19 @@ class MeshCosts:
             wires=self.wires and self.wires.part(at),
             callers=None if self.callers is None else new_place[self.callers],
             demand=None if self.demand is None else self.demand[at],
-            prefill=self.prefill and self.prefill.part(at),
+            prefill=self.prefill.part(at),
             disks=self.disks and type(self.disks)._make(each[at] for each in self.disks),
             gpus=self.gpus and GpuCosts._make(each[at] for each in self.gpus),
-            chunk_limits=self.rows_max[at],
-            kv_tokens=None if self.kv_tokens is None else self.kv_tokens[at],
+            rows_max=self.rows_max[at],
+            kv_tokens=self.kv_tokens[at],
             layer_limits=None if self.layer_limits is None else self.layer_limits[at],
-            gpu_miss_factors=None if self.gpu_miss_factors is None else self.gpu_miss_factors[at],
+            gpu_miss_factors=self.gpu_miss_factors[at],
         )
 
     def at_usual_speeds(self) -> MeshCosts:
         """Return the costs once the slowed nodes have recovered."""
         factor = np.array([self.slowed.get(name, 1.0) for name in self.nodes])
-        prefill = self.prefill
-        if prefill is not None:
-            prefill = prefill._replace(byte_s=prefill.byte_s / factor, expert_s=prefill.expert_s / factor)
+        prefill = self.prefill._replace(byte_s=self.prefill.byte_s / factor, expert_s=self.prefill.expert_s / factor)
         return replace(
             self,
             trunk_s=self.trunk_s / factor,
@@ -562,12 +546,6 @@ class MeshCosts:
             gpus=self.gpus and self.gpus.faster(factor),
             slowed={},
         )
-
-    def seen_by(self, home: int) -> MeshCosts:
-        """Return the costs with only one node's tokens in the routing sample, if it has enough of them."""
-        if self.callers is None or (self.callers == home).sum() < OWN_CALLS_MIN:
-            return self
-        return replace(self, calls=self.calls[self.callers == home], callers=None)
 
 
 def count_calls(model: ModelBytes, calls: NDArray[np.int16]) -> Floats:

@@ -30,7 +30,7 @@ class ComputeTimes(NamedTuple):
 
 
 def chunk_times(mesh: MeshCosts, rows: float | Floats, prompt_tokens: float, on_gpu: Floats | None) -> ComputeTimes:
-    """Return the times of a chunk in the middle of a prompt. The mesh must count prompts.
+    """Return the times of a chunk in the middle of a prompt.
 
     Args:
         mesh: The mesh's costs.
@@ -38,7 +38,6 @@ def chunk_times(mesh: MeshCosts, rows: float | Floats, prompt_tokens: float, on_
         prompt_tokens: The prompt's length, on which the time of attention depends.
         on_gpu: ``[nodes, layers]``, the share of a node's experts that is on its GPU. None if no node has a GPU.
     """
-    assert mesh.prefill is not None
     model = mesh.model
     experts = model.exists.sum(axis=1)
     calls = model.layer_reads * np.reshape(rows, (-1, 1))
@@ -69,7 +68,6 @@ def row_times(mesh: MeshCosts, on_gpu: Floats | None = None) -> ComputeTimes:
 
     Without ``on_gpu``, a GPU has its share of all the experts for which its node has capacity.
     """
-    assert mesh.prefill is not None
     tokens = max(1.0, mesh.prefill.prompt_tokens)
     rows = np.full(len(mesh.nodes), min(tokens, CHUNK_ROWS))
     if mesh.gpus is not None:

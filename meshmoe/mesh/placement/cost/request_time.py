@@ -47,7 +47,7 @@ class RequestTimes(NamedTuple):
 
     def token_s(self, mesh: MeshCosts) -> Floats:
         """Return each home node's time per request, divided by the number of tokens that it generates."""
-        return self.decode.token_s + (0.0 if mesh.prefill is None else self.prefill_s / mesh.prefill.response_tokens)
+        return self.decode.token_s + self.prefill_s / mesh.prefill.response_tokens
 
     def mean_s(self, mesh: MeshCosts) -> float:
         """Return the mean of `token_s`, weighted by each node's share of the tokens."""
@@ -65,7 +65,7 @@ def _request_times(mesh: MeshCosts, costs: LayerCosts, prompted: Sequence[int]) 
     decode = token_times_of(mesh, costs)
     prefill_s = np.zeros(len(held))
     prefill_at = decode.at.copy()
-    if mesh.prefill is None or mesh.prefill.prompt_tokens < 1:
+    if mesh.prefill.prompt_tokens < 1:
         return RequestTimes(decode, prefill_s, prefill_at, costs)
     tokens = mesh.prefill.prompt_tokens
     prompt = PromptCosts(mesh, costs, tokens)
@@ -158,7 +158,6 @@ def idle_speeds(mesh: MeshCosts, held: Mask, home: int) -> Speeds:
 
 
 def _idle(mesh: MeshCosts, home: int) -> MeshCosts:
-    assert mesh.prefill is not None
     prefill = mesh.prefill._replace(prompt_tokens=REPORTED_PROMPT_TOKENS)
     share = mesh.share + (np.arange(len(mesh.nodes)) == home)
     return replace(mesh, prefill=prefill, share=share / 2, tokens_per_s=0.0)

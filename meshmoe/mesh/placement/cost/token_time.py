@@ -24,7 +24,7 @@ from meshmoe.core.ids import in_runs
 from meshmoe.mesh.placement.cost.contention import RouteChoices, queues
 from meshmoe.mesh.placement.cost.gpu_memory import expert_times, gpu_shares
 from meshmoe.mesh.placement.cost.groups import Group, groups_of, speed_up
-from meshmoe.mesh.placement.cost.inputs import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import CALLS, LARGE, Floats, Ints, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares, trunk_miss_times
 
 LACK_S = 1.0
@@ -32,6 +32,9 @@ LACK_S = 1.0
 
 _CALLS_OF_HOMES = 16 * CALLS
 """If the home nodes' workloads differ, so many simulated tokens are divided by the number of nodes."""
+
+_OWN_CALLS_MIN = 8
+"""A node with fewer tokens than this in a routing sample is represented by the whole sample."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -156,7 +159,7 @@ def _token_weights(mesh: MeshCosts) -> Floats:
     counted = np.ones((len(mesh.calls[_simulated(mesh)]), len(mesh.nodes)), bool)
     if mesh.callers is not None:
         own = mesh.callers[_simulated(mesh), None] == np.arange(len(mesh.nodes))
-        counted = own | (own.sum(axis=0) < OWN_CALLS_MIN)
+        counted = own | (own.sum(axis=0) < _OWN_CALLS_MIN)
     weights: Floats = counted / counted.sum(axis=0)
     return weights
 

@@ -119,8 +119,6 @@ def _simplified(mesh: MeshCosts) -> MeshCosts:
     The nodes of a pipeline prefill at the same time, so each counts for its part of the prompt.
     """
     expert_s = mesh.expert_s + mean_miss_times(mesh)
-    if mesh.prefill is None:
-        return replace(mesh, expert_s=expert_s)
     row = row_times(mesh)
     prefill = mesh.prefill._replace(prompt_tokens=mesh.prefill.prompt_tokens / len(mesh.nodes))
     sent_s = prefill.rows * mesh.model.row_bytes * mesh.byte_s
@@ -298,7 +296,7 @@ class _Search:
         found = int(some[best]), trunk_s, float(read_s[best])
         if len(team) > 1 and len(wired_team(mesh, team)) == len(team):
             trunk_s, expert_s = divided_s(mesh, team)
-            trunk_s += mesh.prompt_rows * prefill_wire_s(mesh, team)
+            trunk_s += mesh.prefill.rows * prefill_wire_s(mesh, team)
             experts_s = float((count * expert_s).max(axis=1).mean())
             found = min(found, (int(some[mesh.share[some].argmax()]), trunk_s, experts_s), key=lambda one: sum(one[1:]))
         return found

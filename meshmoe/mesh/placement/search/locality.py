@@ -69,9 +69,8 @@ def _round_trips_per_call(mesh: MeshCosts, remote_calls: Floats) -> Floats:
     It adds one only to a step without other remote calls, and a prompt is one step of many tokens.
     """
     added: Floats = np.exp(-remote_calls)
-    if mesh.prefill is not None:
-        prompt_tokens = mesh.prefill.prompt_tokens
-        added += prompt_tokens / mesh.prefill.response_tokens * np.exp(-prompt_tokens * remote_calls)
+    prompt_tokens = mesh.prefill.prompt_tokens
+    added += prompt_tokens / mesh.prefill.response_tokens * np.exp(-prompt_tokens * remote_calls)
     return added
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshmoe.mesh.placement.cost.chunks import PromptCosts
 from meshmoe.mesh.placement.cost.from_graph import capacities
 from meshmoe.mesh.placement.cost.groups import Group, group_times, wired_team
-from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER, Wires
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, COMPACT_SLOWER, Wires
 from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares
 from meshmoe.mesh.placement.cost.request_time import contributions, request_times
 from meshmoe.mesh.placement.cost.routing import balanced_routes
@@ -92,7 +92,7 @@ def test_the_layers_that_a_peer_holds_are_the_ones_on_disk():
 
 def test_a_slow_disk_gets_little_of_what_does_not_fit():
     memory_bytes = np.array([MODEL.total_bytes // 4] * 2)
-    capacity_bytes, _ = capacities(MODEL, memory_bytes, np.array([True, True]), 1 / np.array([3e9, 90e6]))
+    capacity_bytes = capacities(MODEL, memory_bytes, np.array([True, True]), 1 / np.array([3e9, 90e6]))
     nvme_bytes, card_bytes = capacity_bytes - memory_bytes
     assert card_bytes < nvme_bytes / 30 and capacity_bytes.sum() >= MODEL.total_bytes
 
@@ -109,8 +109,10 @@ def test_a_long_prompt_is_prefilled_by_the_pc_and_decoded_by_both(home):
     assert (times.prefill_at[home] == 0).sum() >= 6
     short = request_times(mesh_with(PC, LAPTOP, prompt_tokens=100), held)
     assert (short.prefill_at == short.decode.at).all()
-    routes = Router("ab"[home], WHOLE).update(mesh_with(PC, LAPTOP), held, [])
-    assert routes.prefill.nodes == tuple("ab"[node] for node in times.prefill_at[home]) and routes.long_chunks
+    router = Router("ab"[home], WHOLE)
+    routes = router.update(mesh_with(PC, LAPTOP), held, [])
+    assert routes.prefill.nodes == tuple("ab"[node] for node in times.prefill_at[home])
+    assert router.chunks[routes.prefill.nodes].rows(8000) > CHUNK_ROWS
     assert routes.prefill.saved_s(8192, 8192) > 0 > routes.prefill.saved_s(100, 100)
     assert routes.prefill.saved_s(30_000, 2000) < 0, "a prefix that only the usual route has is worth more"
 

@@ -58,7 +58,8 @@ def test_a_node_sees_its_own_tokens_as_often_as_its_rates_say():
     demand = demand_of()
     demand["n01"][:, 16] = demand["n01"][:, 17:].sum(axis=1)  # every token calls this expert
     mesh = PlannerView(graph_with(), {}, demand, OwnUse(), True).mesh(MODEL)
-    calls = mesh.part([1, 2]).seen_by(0).calls
+    part = mesh.part([1, 2])
+    calls = part.calls[part.callers == 0]
     assert (calls == 16).any(axis=2).mean() > 0.99
     assert np.isin(calls, range(16, 32)).all()
 
@@ -111,7 +112,7 @@ def test_a_sample_has_as_many_calls_of_rare_experts_as_the_rates_say():
     demand = {name: smoothed(rates, 0.06) for name, rates in demand_of().items()}
     mesh = PlannerView(graph_with(), {}, demand, OwnUse(), True).mesh(MODEL)
     for home in range(3):
-        is_rare = mesh.seen_by(home).calls // 16 != home
+        is_rare = mesh.calls[mesh.callers == home] // 16 != home
         assert is_rare.mean() == pytest.approx(0.06 * 32 / 48, rel=0.06)
 
 
