@@ -19,7 +19,6 @@ from meshmoe.mesh.membership.events import (
     Doubted,
     Farewell,
     FarewellFinished,
-    LocalHealth,
     MemberAlive,
     MemberChange,
     MemberDead,
@@ -117,7 +116,7 @@ class MembershipDriver:
 
     async def run(self) -> None:
         """Tick until cancelled."""
-        await self._ticker.run(self._tick)
+        await self._ticker.run(lambda: self.feed(Tick()))
 
     async def leave(self, timeout_s: float = 3.0) -> None:
         """Announce that this node is leaving, and wait until that is done or the timeout passes."""
@@ -135,10 +134,6 @@ class MembershipDriver:
         """A first connection counts while it is being made, because a busy peer is slow to accept it."""
         is_banned = self._messenger.offences.is_banned(peer, trio.current_time())
         return not is_banned and self._messenger.transport.reachable(peer, Lane.CONTROL)
-
-    def _tick(self) -> None:
-        late_s = self._ticker.late_s[-1]
-        self.feed(LocalHealth(late_s) if late_s > 0.05 else Tick())
 
     def _connect(self, peer: NodeId, endpoints: Endpoints) -> None:
         """Open connections to a member. If its address is invalid, it just appears silent to this node."""

@@ -14,7 +14,7 @@ A, B, C = (NodeId(name) for name in "abc")
 
 
 def test_a_peer_is_as_far_as_calls_show():
-    rtt = {B: RttEstimate(median_ms=8.0, min_ms=1.0, samples=16)}
+    rtt = {B: RttEstimate(median_ms=8.0, min_ms=1.0)}
     peers = Peers(A, None, None, SimpleNamespace(rtt=rtt.get))
     assert peers.link_s(B) == pytest.approx(1e-3)
     for _ in range(20):

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.membership.config import MembershipConfig
-from meshmoe.mesh.membership.events import MembershipEffect
-from meshmoe.mesh.membership.messages import UPDATES_MAX, MemberState, MemberUpdate, update_bytes
+from meshmoe.mesh.membership.events import MembershipEffect, NameConflict
+from meshmoe.mesh.membership.messages import UPDATES_MAX, Member, MemberState, MemberUpdate, update_bytes
 
 
 class TimerKind(IntEnum):
@@ -76,10 +76,7 @@ class Awareness:
         self._raise_probe(1)
 
     def late(self, late_s: float, now: float) -> None:
-        """The loop was late by ``late_s``: the lag score is at least one point for each whole ``late_unit_s``.
-
-        A level, not a sum, so that the same lateness may be reported twice: by the runtime and by an overdue timer.
-        """
+        """The loop was late by ``late_s``: the lag score is at least one point for each whole ``late_unit_s``."""
         points = min(self._config.health_max - 1, int(late_s / self._config.late_unit_s))
         if points and points >= self.lag(now):
             self._lag = points
@@ -112,10 +109,6 @@ class Timers[K]:
 
     def __contains__(self, key: K) -> bool:
         return key in self._at_s
-
-    def at_s(self, key: K) -> float:
-        """When a deadline is; infinity where the name has none."""
-        return self._at_s.get(key, (math.inf, 0))[0]
 
     def set(self, key: K, at_s: float) -> None:
         """Name a deadline, or move it."""
@@ -241,6 +234,11 @@ class Local:
         """Return the update in which this node describes itself."""
         state = MemberState.LEFT if self.leaving else MemberState.ALIVE
         return MemberUpdate(self.node, self.generation, self.incarnation, state, self.endpoints)
+
+    def yield_name(self, later_run: Member) -> None:
+        """Report that a later run has this node's name, and fall silent."""
+        self.out.append(NameConflict(self.node, self.generation, later_run, yields=True))
+        self.fall_silent()
 
     def fall_silent(self) -> None:
         """Take no further part."""

@@ -66,19 +66,11 @@ class Reunited(msgspec.Struct, frozen=True):
     """The reason for every `Parted` so far has passed."""
 
 
-class LocalHealth(msgspec.Struct, frozen=True):
-    """The runtime's measure of how late its event loop runs, as often as it likes; small values cost nothing."""
-
-    loop_late_s: float
-
-
 class Farewell(msgspec.Struct, frozen=True):
     """Notify all members that this node is leaving. The machine returns `FarewellFinished` when it has."""
 
 
-type MembershipEvent = (
-    Tick | Received | Learned | Moved | Doubted | Refused | Parted | Reunited | LocalHealth | Farewell
-)
+type MembershipEvent = Tick | Received | Learned | Moved | Doubted | Refused | Parted | Reunited | Farewell
 
 
 class Connect(msgspec.Struct, frozen=True):

@@ -27,7 +27,6 @@ from meshmoe.mesh.membership.events import (
     Farewell,
     FarewellFinished,
     Learned,
-    LocalHealth,
     MembershipEffect,
     MembershipEvent,
     Moved,
@@ -123,15 +122,12 @@ class Membership:
                 if member is not None and member.state.present:
                     self._prober.start(member, now)
             case Refused(node, generation):
-                member = self._table.members.get(node)
-                if member is not None and member.generation == generation and member.state.present:
+                if (member := self._table.present_run(node, generation)) is not None:
                     self._prober.confirm_exit(member, now)
             case Parted(node, generation):
                 self._table.part(node, generation, now)
             case Reunited():
                 self._table.reunite()
-            case LocalHealth(loop_late_s):
-                local.awareness.late(loop_late_s, now)
             case Farewell():
                 self._leave(now)
             case Tick():
@@ -231,9 +227,7 @@ class Membership:
         origin = message.origin if isinstance(message, Probe) else local.update()
         endpoints = origin.endpoints or local.endpoints
         if generation > local.generation:
-            other = Member(local.node, generation, 0, MemberState.ALIVE, endpoints, 0.0)
-            local.out.append(NameConflict(local.node, local.generation, other, yields=True))
-            local.fall_silent()
+            local.yield_name(Member(local.node, generation, 0, MemberState.ALIVE, endpoints, 0.0))
         elif generation > self._earlier_life_warned:
             self._earlier_life_warned = generation
             me = Member(local.node, local.generation, local.incarnation, MemberState.ALIVE, local.endpoints, 0.0)

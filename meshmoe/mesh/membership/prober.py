@@ -189,19 +189,14 @@ class Prober:
             return
         self._drop(probe_id)
         self._remember(probe_id, probe.target)
-        if probe.is_final and self._present(probe) is not None:
+        if probe.is_final and self._table.present_run(probe.target, probe.generation) is not None:
             self._table.convict(probe.target, now)
             return
         self._local.awareness.failed(len(probe.helpers), len(probe.nacks))
         self._table.accuse(probe.target, probe.generation, now)
 
-    def _present(self, probe: _OwnProbe) -> Member | None:
-        """Return a probe's target, unless that run of it is known to have ended."""
-        member = self._table.members.get(probe.target)
-        return member if member is not None and member.generation == probe.generation and member.state.present else None
-
     def _is_busy(self, probe: _OwnProbe, now: float) -> bool:
-        member = self._present(probe)
+        member = self._table.present_run(probe.target, probe.generation)
         if member is None:
             return False
         since_s = probe.started_s if member.state is MemberState.ALIVE else min(probe.started_s, member.since_s)
@@ -209,12 +204,11 @@ class Prober:
         is_hung = is_hung or len(probe.sent_s) >= _ATTEMPTS_MAX
         return not is_hung and self._local.is_connected(probe.target)
 
-    def _drop(self, probe_id: int) -> _OwnProbe:
+    def _drop(self, probe_id: int) -> None:
         probe = self._probes.pop(probe_id)
         del self._probe_of[probe.target]
         self._local.timers.cancel(Timer(TimerKind.RETRY, probe_id))
         self._local.timers.cancel(Timer(TimerKind.END, probe_id))
-        return probe
 
     def _remember(self, probe_id: int, target: NodeId) -> None:
         self._over[probe_id] = target

@@ -75,6 +75,11 @@ class MemberTable:
         worst = ALIVE if alive_only else SUSPECT
         return [node for node, member in self.members.items() if member.state <= worst and node != but]
 
+    def present_run(self, node: NodeId, generation: int) -> Member | None:
+        """Return a member, unless this run of it is unknown or has ended."""
+        member = self.members.get(node)
+        return member if member is not None and member.generation == generation and member.state.present else None
+
     def can_send_to(self, peer: NodeId) -> bool:
         """Whether a message to ``peer`` can go out."""
         return peer in self._connected
@@ -139,8 +144,8 @@ class MemberTable:
 
     def accuse(self, node: NodeId, generation: int, now: float) -> None:
         """This node's own probe of a member has failed."""
-        member = self.members.get(node)
-        if member is None or member.generation != generation or not member.state.present:
+        member = self.present_run(node, generation)
+        if member is None:
             return
         if member.state is ALIVE:
             accused = msgspec.structs.replace(member, state=SUSPECT, since_s=now)
@@ -167,8 +172,7 @@ class MemberTable:
 
     def part(self, node: NodeId, generation: int, now: float) -> None:
         """Treat one run of a node as ended, whatever others report. They find that out for themselves."""
-        member = self.members.get(node)
-        if member is not None and member.generation == generation and member.state.present:
+        if (member := self.present_run(node, generation)) is not None:
             self._enter(member, msgspec.structs.replace(member, state=DEAD, since_s=now), [], now, spread=False)
         self._parted[node] = generation
 
@@ -342,9 +346,7 @@ class MemberTable:
         if update.generation > local.generation or update.state is LEFT:
             # A later run has our name, or there is a farewell in our name that cannot be refuted.
             endpoints = update.endpoints or local.endpoints
-            other = Member(local.node, update.generation, update.incarnation, update.state, endpoints, 0.0)
-            local.out.append(NameConflict(local.node, local.generation, other, yields=True))
-            local.fall_silent()
+            local.yield_name(Member(local.node, update.generation, update.incarnation, update.state, endpoints, 0.0))
             return
         if update.state is ALIVE:
             if update.incarnation <= local.incarnation:
@@ -444,9 +446,6 @@ class Rotation:
         self._names: list[NodeId] = []
         self._place = 0
 
-    def __len__(self) -> int:
-        return len(self._names)
-
     def add(self, node: NodeId) -> None:
         """Put a newcomer at a random place among those still to come in this round."""
         self._names.insert(self._rng.randint(self._place, len(self._names)), node)
@@ -476,11 +475,10 @@ _WINDOW = 16
 
 
 class RttEstimate(msgspec.Struct, frozen=True):
-    """The round-trip time to a member in milliseconds, from ``samples`` measurements of its current run."""
+    """The round-trip time to a member in milliseconds, from the latest measurements of its current run."""
 
     median_ms: float
     min_ms: float
-    samples: int
 
 
 class RttMeter:
@@ -501,5 +499,4 @@ class RttMeter:
     def add(self, rtt_s: float) -> None:
         """Take in one measured round trip."""
         self._recent_ms.append(max(0.0, rtt_s * 1000))
-        count = 1 if self.estimate is None else self.estimate.samples + 1
-        self.estimate = RttEstimate(median(self._recent_ms), min(self._recent_ms), count)
+        self.estimate = RttEstimate(median(self._recent_ms), min(self._recent_ms))

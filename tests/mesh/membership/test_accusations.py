@@ -8,7 +8,6 @@ from meshmoe.mesh.membership.config import LAN
 from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
-    LocalHealth,
     MemberAlive,
     MemberDead,
     MemberForgotten,
@@ -80,8 +79,8 @@ def test_own_lag_delays_the_verdict():
     bench = DrivenMachine(A, B, C, D, E)
     bench.news(update_of(B, SUSPECT, accusers=[A, C, D, E]))
     for _ in range(8):
-        bench.do(LocalHealth(1.0))
-        bench.run(1, answer=acks_of(A, C, D, E))
+        bench.now = bench.machine.next_deadline() + 0.5
+        bench.run(0.5, answer=acks_of(A, C, D, E))
     assert bench.state(B) is SUSPECT
 
 

@@ -10,7 +10,6 @@ from meshmoe.mesh.membership.config import LAN, WAN
 from meshmoe.mesh.membership.events import (
     FarewellFinished,
     Learned,
-    LocalHealth,
     MemberAlive,
     MemberDead,
     MemberForgotten,
@@ -233,7 +232,7 @@ def test_a_node_with_a_saturated_loop_buries_nobody(seed):
 
     def stall():
         net.pause(busy)
-        net.at(0.9, lambda: (net.resume(busy), net.feed(busy, LocalHealth(0.9))))
+        net.at(0.9, lambda: net.resume(busy))
         net.at(1.8, stall)
 
     stall()

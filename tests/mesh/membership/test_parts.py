@@ -199,7 +199,6 @@ def test_round_trips():
     estimate = meter.estimate
     assert estimate.min_ms == pytest.approx(2)
     assert estimate.median_ms == pytest.approx(3)
-    assert estimate.samples == 5
 
 
 # -- configs and messages ------------------------------------------------------------

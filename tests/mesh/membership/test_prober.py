@@ -3,7 +3,7 @@
 import pytest
 
 from meshmoe.mesh.membership.config import LAN
-from meshmoe.mesh.membership.events import Doubted, LocalHealth, MemberSuspect, Tick
+from meshmoe.mesh.membership.events import Doubted, MemberSuspect
 from meshmoe.mesh.membership.messages import Probe, ProbeAck, ProbeNack, ProbeRequest
 from tests.mesh.membership.support import ALIVE, SUSPECT, A, B, C, D, DrivenMachine, E, acks_of, kinds, sent
 
@@ -13,8 +13,7 @@ def test_answered_probes_disturb_nobody_and_measure():
     effects = bench.run(20, answer=acks_of(A, B))
     assert kinds(effects) == []
     assert len(sent(effects, Probe)) == pytest.approx(20 / LAN.probe_interval_s, abs=1)
-    assert bench.machine.rtt(A).samples + bench.machine.rtt(B).samples == len(sent(effects, Probe))
-    assert bench.machine.rtt(A).min_ms == 0
+    assert bench.machine.rtt(A).min_ms == bench.machine.rtt(B).min_ms == 0
 
 
 def test_the_round_trip_is_that_of_the_attempt_which_was_answered():
@@ -134,20 +133,14 @@ def test_a_helper_that_does_not_know_the_target_nacks_at_once(target, generation
 def test_a_late_loop_slows_its_probes():
     bench = DrivenMachine(A)
     bench.run(5, answer=acks_of(A))
-    bench.do(LocalHealth(0.1))
+    bench.now = bench.machine.next_deadline() + 0.1
+    bench.run(0, answer=acks_of(A))
     assert bench.machine._local.awareness.score(bench.now) == 0
-    bench.do(LocalHealth(0.8))
+    bench.now = bench.machine.next_deadline() + 0.8
+    bench.run(0, answer=acks_of(A))
     assert bench.machine._local.awareness.score(bench.now) == 3
     bench.run(10, answer=acks_of(A))
     assert bench.machine._local.awareness.score(bench.now) == 0
-
-
-def test_an_overdue_timer_counts_as_lag():
-    bench = DrivenMachine(A)
-    bench.run(5, answer=acks_of(A))
-    bench.now = bench.machine.next_deadline() + 0.6
-    bench.do(Tick())
-    assert bench.machine._local.awareness.score(bench.now) == 2
 
 
 def test_the_same_seed_makes_the_same_effects():

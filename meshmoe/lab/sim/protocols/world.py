@@ -38,7 +38,6 @@ from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
 
 _HELLO_S = 0.5
-_LAG_PROBE_S = 0.5
 _LOG_LINES = 60
 
 _GC_THRESHOLD = 200_000
@@ -306,7 +305,6 @@ class Node:
         self._gossip_alarm = Alarm(self.process, self.gossip.next_deadline, partial(self._to_gossip, tick))
         self._membership_alarm.set()
         self._gossip_alarm.set()
-        self._measure_lag()
 
     @property
     def alive(self) -> bool:
@@ -420,9 +418,3 @@ class Node:
 
     def _view_changed(self) -> None:
         """Pass `views` to the scenario's own state machines."""
-
-    def _measure_lag(self) -> None:
-        """Measure the event loop lag, as `MembershipDriver` does."""
-        if self.process.lag_s > 0.05:
-            self._to_membership(events.LocalHealth(self.process.lag_s))
-        self.process.after(_LAG_PROBE_S, self._measure_lag)
