@@ -1,7 +1,7 @@
 """The gossip messages, which carry entries on the control lane.
 
 An entry holds its value (`meshmoe.mesh.gossip.values`) as msgpack bytes, so other nodes forward it without decoding it,
-its size is known exactly, and an unknown key from a newer release does no harm.
+its size is known exactly, and an unknown key does no harm.
 
 Entries are sent in *deltas*. A `NodeDelta` holds all current entries of one owner with a version in ``(after, upto]``,
 which lets the receiver verify that it has everything up to ``upto``.
@@ -14,14 +14,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from meshmoe.core.messages import (
-    Generation,
-    Message,
-    NodeName,
-)
-from meshmoe.mesh.gossip.values import (
-    VALUE_BYTES_MAX,
-)
+from meshmoe.core.messages import Generation, Message, NodeName
+from meshmoe.mesh.gossip.values import VALUE_BYTES_MAX
 
 _KEY_MAX = 32
 ENTRIES_MAX = 4096

@@ -33,9 +33,7 @@ from meshmoe.mesh.gossip.messages import (
     entry_bytes,
 )
 from meshmoe.mesh.gossip.values import NodeInfo, Value, is_of_model, is_of_session, unpack
-from meshmoe.mesh.gossip.view import (
-    View,
-)
+from meshmoe.mesh.gossip.view import View
 
 
 class _Presence(msgspec.Struct, frozen=True):
@@ -71,7 +69,7 @@ class Store:
         self._absent_until_s: dict[NodeId, float] = {}
         self._departed: dict[NodeId, tuple[int, float]] = {}
         self._with_other_model: set[NodeId] = set()
-        self.view.show(node, generation, suspect=False, values={})
+        self.view.show(node, generation, suspect=False)
 
     @property
     def peers(self) -> Sequence[NodeId]:
@@ -235,7 +233,7 @@ class Store:
             self.view.hide(node)  # there is a later run that membership has not reported yet
             return
         shown = self.view.nodes.get(node)
-        self.view.show(node, presence.generation, suspect=presence.suspect, values={})
+        self.view.show(node, presence.generation, suspect=presence.suspect)
         if replica is not None and (shown is None or shown.generation != presence.generation):
             self._show_again(replica)
 

@@ -276,10 +276,6 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
         """Build the entry from expert indices."""
         return cls(layer, pack_bitmap(indices))
 
-    def indices(self) -> list[int]:
-        """Return the indices of the resident experts in ascending order."""
-        return list(unpack_bitmap(self.resident))
-
 
 class Claims(msgspec.Struct, frozen=True, array_like=True):
     """A node's claims on the experts of one layer. Its key is ``claims/<layer>``.
@@ -460,6 +456,8 @@ _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
 }
 _OF_MODEL = frozenset({*_LAYERED, "plan", "group", "damage", "stored"})
 _NAME_OF = {kind: name for name, kind in (*_SINGLE.items(), *_LAYERED.items())}
+KEY_NAMES = frozenset(_NAME_OF.values())
+"""The keys of all kinds of entry, without a layer."""
 _DECODERS = {kind: msgspec.msgpack.Decoder(kind) for kind in _NAME_OF}
 _ENCODER = msgspec.msgpack.Encoder()
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from functools import reduce
 from operator import or_
 from types import MappingProxyType
-from typing import Any
 
 import msgspec
 
@@ -18,6 +17,7 @@ from meshmoe.mesh.gossip.deletions import Deletions
 from meshmoe.mesh.gossip.reach import Reach, Reaches
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.values import (
+    KEY_NAMES,
     Agreement,
     Claims,
     Demand,
@@ -32,7 +32,6 @@ from meshmoe.mesh.gossip.values import (
     NodeInfo,
     Plan,
     Value,
-    key_of,
     pack_bitmap,
     unpack_bitmap,
 )
@@ -200,7 +199,7 @@ class View:
             for layer, rates in list(shown.demand.items()):
                 self.set(node, f"demand/{layer}", Demand(layer, rates))
 
-    def show(self, node: NodeId, generation: int, *, suspect: bool, values: Mapping[str, Value]) -> None:
+    def show(self, node: NodeId, generation: int, *, suspect: bool) -> None:
         """Add a node to the view, replace it by a later run, or change whether it is suspect."""
         shown = self._nodes.get(node)
         if shown is not None and shown.generation == generation:
@@ -208,31 +207,26 @@ class View:
                 self._nodes[node] = msgspec.structs.replace(shown, suspect=suspect)
                 self.version += 1
             return
-        if shown is not None:
-            self.hide(node)
-        self._nodes[node] = NodeView(node, generation, suspect)
-        self.version += 1
-        self.holders_version += 1
-        for key, value in values.items():
-            self.set(node, key, value)
+        self._replace(node, NodeView(node, generation, suspect))
 
     def hide(self, node: NodeId) -> None:
         """Let a node disappear; one that is not shown is fine."""
-        shown = self._nodes.get(node)
-        if shown is None:
-            return
-        for layer in shown.holdings:
-            self._index_holdings(node, layer, b"")
-        del self._nodes[node]
-        self.version += 1
-        self.holders_version += 1
+        if node in self._nodes:
+            self._replace(node, None)
 
     def clear(self, node: NodeId, session: int) -> None:
         """Remove all entries of a visible node."""
         shown = self._nodes[node]
-        for layer in shown.holdings:
+        self._replace(node, NodeView(node, shown.generation, shown.suspect, session=session))
+
+    def _replace(self, node: NodeId, empty: NodeView | None) -> None:
+        """Replace a node's view by one without entries, or remove it."""
+        for layer in self._nodes.get(node, _EMPTY).holdings:
             self._index_holdings(node, layer, b"")
-        self._nodes[node] = NodeView(node, shown.generation, shown.suspect, session=session)
+        if empty is None:
+            del self._nodes[node]
+        else:
+            self._nodes[node] = empty
         self.version += 1
         self.holders_version += 1
 
@@ -240,39 +234,34 @@ class View:
         """Apply one entry of a visible node; None removes it."""
         shown = self._nodes[node]
         name, _, layer_text = key.partition("/")
+        if name not in KEY_NAMES:
+            return
+        field = "info" if name == "node" else name
         layer = int(layer_text) if layer_text else -1
         if self._experts_by_layer is not None:
             value = _within(self._experts_by_layer, value)
-        match value:  # The most frequent kinds come first.
+        content: object
+        match value:
             case Holdings() | None if name == "holdings":
                 resident = value and value.resident
                 self._index_holdings(node, layer, resident or b"")
-                changed = msgspec.structs.replace(shown, holdings=_with(shown.holdings, layer, resident))
                 self.holders_version += 1
+                content = _with(shown.holdings, layer, resident)
             case Claims() | None if name == "claims":
-                changed = msgspec.structs.replace(shown, claims=_with(shown.claims, layer, value))
+                content = _with(shown.claims, layer, value)
             case Demand() | None if name == "demand":
-                changed = msgspec.structs.replace(shown, demand=_with(shown.demand, layer, value and value.rates))
-            case NodeInfo():
-                changed = msgspec.structs.replace(shown, info=value)
-            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach() | KvEpoch():
-                changed = msgspec.structs.replace(shown, **{key_of(value): value})
-            case Usage() | Deletions():
-                changed = msgspec.structs.replace(shown, **{key_of(value): value})
-            case Waiting():
-                changed = msgspec.structs.replace(shown, waiting=value)
-            case RunnerReport():
-                changed = msgspec.structs.replace(shown, runner=value)
+                content = _with(shown.demand, layer, value and value.rates)
             case Links():
-                links = {NodeId(link.peer): link for link in value.links}
-                changed = msgspec.structs.replace(shown, links=MappingProxyType(links))
+                content = MappingProxyType({NodeId(link.peer): link for link in value.links})
             case Agreement():
-                changed = msgspec.structs.replace(shown, agreement=value.digest)
+                content = value.digest
             case LocalModels():
-                changed = msgspec.structs.replace(shown, models=value.models)
+                content = value.models
+            case None:
+                content = getattr(_EMPTY, field)
             case _:
-                changed = msgspec.structs.replace(shown, **_UNTOLD.get(name, {}))
-        self._nodes[node] = changed
+                content = value
+        self._nodes[node] = msgspec.structs.replace(shown, **{field: content})
         self.version += 1
         self.routine_changes += _is_routine(shown, value)
 
@@ -287,28 +276,7 @@ class View:
         self._holders[layer] = holders[:begin] + own + holders[end:]
 
 
-_UNTOLD: dict[str, dict[str, Any]] = {
-    "node": {"info": None},
-    "load": {"load": None},
-    "links": {"links": MappingProxyType({})},
-    "agreement": {"agreement": None},
-    "plan": {"plan": None},
-    "models": {"models": ()},
-    "ledger": {"ledger": None},
-    "switch": {"switch": None},
-    "runner": {"runner": None},
-    "group": {"group": None},
-    "damage": {"damage": None},
-    "stored": {"stored": None},
-    "absent": {"absent": None},
-    "reach": {"reach": None},
-    "usage": {"usage": None},
-    "deletions": {"deletions": None},
-    "waiting": {"waiting": None},
-}
-"""By key, the value that a `NodeView` field gets when its entry is removed."""
-
-
+_EMPTY = NodeView(NodeId(""), 0)
 _MEASUREMENTS = Load, Links, Demand, Usage, Agreement
 
 

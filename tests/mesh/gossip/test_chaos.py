@@ -13,7 +13,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.lab.sim.protocols.process import Weather
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.values import Holdings, Load
+from meshmoe.mesh.gossip.values import Holdings, Load, unpack_bitmap
 from meshmoe.mesh.membership.events import Doubted, NameConflict
 from tests.mesh.membership.virtual import VirtualNet
 from tests.variants import slow_except
@@ -138,7 +138,7 @@ class Chaos:
         for node in self.net.active():
             for other in node.gossip.view.nodes.values():
                 for layer, bitmap in other.holdings.items():
-                    held = frozenset(Holdings(layer, bitmap).indices())
+                    held = frozenset(unpack_bitmap(bitmap))
                     assert held in self.told[other.node, other.generation, layer]
                     assert all(other.node in node.gossip.view.holders(ExpertId(layer, index)) for index in held)
 

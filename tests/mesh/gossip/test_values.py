@@ -70,7 +70,7 @@ def test_values_survive_packing(value, key):
 
 
 def test_contents_come_back():
-    assert Holdings.of(3, [5, 0, 31]).indices() == [0, 5, 31]
+    assert list(unpack_bitmap(Holdings.of(3, [5, 0, 31]).resident)) == [0, 5, 31]
     assert Claims.of(3, [b"\x01", b"\x05", b""]) == Claims(3, (b"\x01", b"\x05"))
     assert [RATES[byte] for byte in Demand.of(0, [0.0, 2.0, 0.0]).rates] == [0.0, pytest.approx(2.0, rel=0.045)]
 

@@ -16,7 +16,7 @@ HERE = Endpoints("10.0.0.1", 7000)
 def shown(*nodes):
     view = View()
     for node in nodes:
-        view.show(node, 1, suspect=False, values={})
+        view.show(node, 1, suspect=False)
     return view
 
 
@@ -59,7 +59,8 @@ def test_a_node_has_claimed_the_experts_whose_number_is_not_zero():
 def test_a_later_run_starts_empty():
     view = shown(A)
     put(view, A, Holdings.of(0, [1]))
-    view.show(A, 2, suspect=False, values={"load": Load(1, 1)})
+    view.show(A, 2, suspect=False)
+    put(view, A, Load(1, 1))
     assert view.holders(ExpertId(0, 1)) == ()
     assert view.nodes[A].generation == 2
     assert view.nodes[A].load == Load(1, 1)
@@ -68,7 +69,7 @@ def test_a_later_run_starts_empty():
 def test_suspicion_shows_and_keeps_holdings():
     view = shown(A)
     put(view, A, Holdings.of(0, [1]))
-    view.show(A, 1, suspect=True, values={})
+    view.show(A, 1, suspect=True)
     assert view.nodes[A].suspect
     assert view.holders(ExpertId(0, 1)) == (A,)
 
@@ -82,7 +83,7 @@ def test_versions_reflect_changes():
     put(view, A, Holdings.of(0, [1]))
     assert view.holders_version > holders
     version = view.version
-    view.show(A, 1, suspect=False, values={})
+    view.show(A, 1, suspect=False)
     view.hide(B)
     assert view.version == version
 
@@ -130,7 +131,7 @@ def test_the_index_is_what_one_would_build_from_scratch(taken):
             claims = {at: held for at, held in claims.items() if at[0] != node}
             continue
         if node not in view.nodes:
-            view.show(node, 1, suspect=False, values={})
+            view.show(node, 1, suspect=False)
         if what == "hold":
             put(view, node, Holdings.of(layer, indices))
             holds[node, layer] = indices

@@ -20,7 +20,7 @@ def test_kept_until_something_changes():
     view, members = View(), {OTHER: None}
     coverage = coverage_of(Peers(ME, view, None, SimpleNamespace(members=members)), [ExpertId(0, i) for i in range(4)])
     for name in (ME, OTHER):
-        view.show(name, 1, suspect=False, values={})
+        view.show(name, 1, suspect=False)
 
     def holders():
         status = coverage.status(0)
@@ -47,7 +47,7 @@ def test_only_layers_that_have_changed_are_looked_at_anew():
     view = View()
     experts = [ExpertId(layer, index) for layer in (1, 3) for index in range(2)]
     coverage = coverage_of(Peers(ME, view, None, SimpleNamespace(members={})), experts)
-    view.show(ME, 1, suspect=False, values={})
+    view.show(ME, 1, suspect=False)
     view.set(ME, "holdings/1", Holdings.of(1, [0]))
     before = coverage.status(0).holders_by_layer
     assert before == [[], [[0], []], [], [[], []]]
@@ -66,7 +66,7 @@ def test_whether_every_expert_has_a_holder_follows_every_change():
         return str(coverage.problem(int) or "none").split(" ", 1)[0]
 
     for name in (ME, OTHER):
-        view.show(name, 1, suspect=False, values={})
+        view.show(name, 1, suspect=False)
     assert lacking() == "3"
     view.set(OTHER, "holdings/0", Holdings.of(0, [1, 2]))
     assert lacking() == "1"
