@@ -26,11 +26,12 @@ from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_rate
 from meshmoe.network.activity import Activity
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
-from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel
+from meshmoe.transport.base import TUNNEL_WAYS, Parcel, SendParcel
 from meshmoe.transport.codec import CODEC, Decoded
 from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN, LinkRates
 from meshmoe.transport.messages import LinkProbe, LinkProbed
 from meshmoe.transport.messenger import Messenger
+from meshmoe.transport.zmq.transport import ZmqTransport
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +161,7 @@ def answer_probes(messenger: Messenger, rates: LinkRates) -> None:
 class LinkProber:
     """Probes the links to all peers that answer probes. Use it only on the trio thread."""
 
-    def __init__(self, messenger: Messenger, transport: MultipathTransport, peers: Peers, activity: Activity) -> None:
+    def __init__(self, messenger: Messenger, transport: ZmqTransport, peers: Peers, activity: Activity) -> None:
         self._transport = transport
         self._peers = peers
         self._activity = activity

@@ -53,7 +53,7 @@ from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.state.security import Security
 from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
-from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport
+from meshmoe.transport.base import EmulatedTransport, Parcel, Transport
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.keyring import Keyring
@@ -70,8 +70,7 @@ from meshmoe.transport.messages import (
     PipelineReply,
 )
 from meshmoe.transport.messenger import Messenger
-from meshmoe.transport.tunnels import TunnelingTransport
-from meshmoe.transport.zmq.transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import ZmqTransport, open_zmq_transport
 
 logger = logging.getLogger(__name__)
 
@@ -192,10 +191,9 @@ class Network:
         self.unit_client = self.client_for(None)
         answer_probes(self.messenger, self.peers.rates)
         self._prober: LinkProber | None = None
-        if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
-            self._prober = LinkProber(self.messenger, transport, self.peers, self.activity)
         self._reach: ReachDriver | None = None
-        if isinstance(transport, TunnelingTransport):
+        if isinstance(transport, ZmqTransport):  # A probe or a tunnel would bypass an emulated link.
+            self._prober = LinkProber(self.messenger, transport, self.peers, self.activity)
             self._reach = ReachDriver(node, self.messenger, transport, self.gossip)
         self._lost_in, self._lost = trio.open_memory_channel[Member](math.inf)
         transport.on_lost(self._connection_lost)
@@ -318,7 +316,7 @@ class Network:
         transport = self.messenger.transport
 
         async def check(member: Member) -> None:
-            if isinstance(transport, MultipathTransport) and await transport.is_refusing(member.node):
+            if isinstance(transport, ZmqTransport) and await transport.is_refusing(member.node):
                 self.membership.feed(Refused(member.node, member.generation))
 
         async with trio.open_nursery() as nursery:

@@ -13,7 +13,8 @@ from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parc
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.tunnel_messages import TunnelRequest
-from meshmoe.transport.tunnels import Paths, TunnelingTransport
+from meshmoe.transport.tunnels import Paths
+from meshmoe.transport.zmq.transport import ZmqTransport
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ _LOOK_S = 0.5
 class ReachDriver:
     """Connects the transport's tunnels to gossip. Use it only on the trio thread."""
 
-    def __init__(self, node: NodeId, messenger: Messenger, transport: TunnelingTransport, gossip: GossipDriver) -> None:
+    def __init__(self, node: NodeId, messenger: Messenger, transport: ZmqTransport, gossip: GossipDriver) -> None:
         self._node = node
         self._transport = transport
         self._gossip = gossip

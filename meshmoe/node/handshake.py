@@ -39,7 +39,7 @@ from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError
 from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Introduction, JoinProof, Refusal, Welcome
 from meshmoe.transport.messenger import Messenger
-from meshmoe.transport.tunnels import TunnelingTransport
+from meshmoe.transport.zmq.transport import ZmqTransport
 
 logger = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ class JoinClient:
     def can_call_back(self, contact: Contact) -> bool:
         """Return whether a contact is a member that has dialed this node, and so can be greeted without dialing it."""
         transport = self._messenger.transport
-        if contact.node is None or not isinstance(transport, TunnelingTransport):
+        if contact.node is None or not isinstance(transport, ZmqTransport):
             return False
         return transport.tunnels.can_call_back(contact.node)
 

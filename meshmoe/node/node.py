@@ -240,7 +240,6 @@ class Node:
         self._close_network = trio.Event()
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         if self.security is not None:
-            self.security.keyring.forget_listeners()
             self.security.write()
 
     @asynccontextmanager

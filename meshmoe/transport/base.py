@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 import trio
+import zmq
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import PeerError
@@ -30,7 +31,7 @@ from meshmoe.transport.messages import CHUNK_BYTES
 CALL_BACK = "call-back"
 THROUGH_MEMBERS = "through members"
 TUNNEL_WAYS = (CALL_BACK, THROUGH_MEMBERS)
-"""The kinds of tunnel (`meshmoe.transport.tunnels`), best first. `MultipathTransport` lists them like addresses."""
+"""The kinds of tunnel (`meshmoe.transport.tunnels`), best first. The transport lists them like addresses."""
 
 
 class Parcel(NamedTuple):
@@ -134,19 +135,26 @@ class Transport(Protocol):
         """Return the traffic counters for ``peer``; all zero for an unknown peer."""
 
 
-class RelayConnection(Protocol):
+class RelayConnection:
     """A connection to a peer's data lane that the C library writes to (`meshmoe.engine.backends.native.relay`)."""
+
+    def __init__(self, raw: zmq.Socket[bytes], leads_there: Callable[[], bool]) -> None:
+        self.raw = raw
+        self.leads_there = leads_there
 
     @property
     def socket(self) -> int:
         """The address of libzmq's socket."""
+        return self.raw.underlying
 
     @property
     def current(self) -> bool:
         """Whether the peer's data lane is still connected at the address that this connection uses."""
+        return self.leads_there()
 
     def close(self) -> None:
         """Close the connection. Call this after the library has stopped using it and before the transport closes."""
+        self.raw.close(0)
 
 
 @runtime_checkable
@@ -178,39 +186,6 @@ class ThreadedTransport(Transport, Protocol):
 
 type SendParcel = Callable[[Sequence[Frame]], Awaitable[None]]
 """Sends a parcel on one connection, like `Transport.send`."""
-
-
-@runtime_checkable
-class MultipathTransport(Transport, Protocol):
-    """A transport that lets its user choose among a peer's addresses."""
-
-    def hosts_of(self, peer: NodeId) -> list[str]:
-        """Return the IP addresses at which ``peer`` may be reached, including those in use.
-
-        While it is reached through a tunnel, these include one or both of `TUNNEL_WAYS`.
-        """
-
-    def hosts_in_use(self, peer: NodeId) -> set[str]:
-        """Return the IP addresses to which the lanes of ``peer`` are connected; empty unless all of them are."""
-
-    async def is_refusing(self, peer: NodeId) -> bool:
-        """Return whether the machine at which ``peer`` last answered reports that nothing listens on its port."""
-
-    def open_path(self, peer: NodeId, host: str) -> AbstractAsyncContextManager[SendParcel]:
-        """Open a further connection to the bulk lane of ``peer`` at one address, for the duration of a block.
-
-        Raises:
-            UnreachableError: The peer does not answer there.
-        """
-
-    async def move(self, peer: NodeId, host: str) -> None:
-        """Connect all lanes of ``peer`` at one address, and then send on those connections.
-
-        No parcel is lost, but later ones may overtake those that are still on the old connections.
-
-        Raises:
-            UnreachableError: The peer does not answer there. The old connections stay.
-        """
 
 
 class EmulatedTransport(Transport, Protocol):

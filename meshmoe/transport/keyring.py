@@ -70,10 +70,6 @@ class Keyring:
         """Undo one `on_change`."""
         self._listeners.remove(listener)
 
-    def forget_listeners(self) -> None:
-        """Undo every `on_change`, because the transport that listened has closed."""
-        self._listeners.clear()
-
     def assign(self, members: dict[NodeId, bytes]) -> None:
         """Replace the set of members. Placeholders are kept (see `expect`)."""
         before = {node: key for node, key in self._key_of.items() if not node.startswith("@")}

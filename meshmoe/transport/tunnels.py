@@ -22,7 +22,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol
 
 import trio
 from trio.socket import SocketType
@@ -32,7 +32,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system import system
 from meshmoe.tasks import start_unless_closed
-from meshmoe.transport.base import Transport, UnreachableError
+from meshmoe.transport.base import UnreachableError
 from meshmoe.transport.callers import names_caller
 from meshmoe.transport.splice import splice
 from meshmoe.transport.tunnel_messages import SECRET_BYTES, CallBack, TunnelRequest
@@ -77,16 +77,6 @@ class Neighbors(Protocol):
         """Send on the control lane. Raises `PeerError` if that is not possible."""
 
 
-@runtime_checkable
-class TunnelingTransport(Transport, Protocol):
-    """A transport that uses tunnels for the peers that it cannot dial."""
-
-    tunnels: Tunnels
-
-    def way_to(self, peer: NodeId) -> str | None:
-        """Return the IP address or the one of `TUNNEL_WAYS` by which the control lane is connected now, if it is."""
-
-
 class Paths(NamedTuple):
     """What gossip says about the links between other nodes.
 
@@ -105,11 +95,6 @@ class _Awaited:
     def __init__(self) -> None:
         self.connection: SocketType | None = None
         self.arrived = trio.Event()
-
-    def hand_over(self, connection: SocketType) -> None:
-        """Take over an open connection."""
-        self.connection = connection
-        self.arrived.set()
 
 
 class Tunnels:
@@ -318,7 +303,8 @@ def _deliver(table: dict[bytes, _Awaited], secret: bytes, connection: SocketType
     awaited = table.get(secret)
     if awaited is None or awaited.connection is not None:
         return False
-    awaited.hand_over(connection)
+    awaited.connection = connection
+    awaited.arrived.set()
     return True
 
 

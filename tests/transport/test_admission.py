@@ -64,7 +64,7 @@ async def test_a_key_that_is_not_admitted_is_a_guest_on_the_control_lane_only():
         parcel = await b.receive(Lane.CONTROL)
         assert (parcel.sender, parcel.guest) == (A, KEYS[A].public.hex())
         assert b.stats(A).received_parcels == 0, "nothing is counted as that of the node it calls itself"
-        await until(lambda: b._zap.refused >= 2)
+        await until(lambda: b._zap._complaints.count >= 2)
         assert not a.connected(B, Lane.DATA) and not a.connected(B, Lane.BULK)
 
 
@@ -77,7 +77,7 @@ async def test_a_member_that_is_admitted_later_gets_through_by_itself():
     ):
         a.connect(B, b.endpoints)
         a.post(B, Lane.DATA, [b"early"])
-        await until(lambda: b._zap.refused >= 1)
+        await until(lambda: b._zap._complaints.count >= 1)
         ring.assign({name: KEYS[name].public for name in (A, B)})
         assert contents(await b.receive(Lane.DATA)) == [b"early"]
 
@@ -116,7 +116,7 @@ async def test_nobody_takes_the_place_of_a_connection_whose_name_it_knows():
         a.connect(B, b.endpoints)
         a.post(B, Lane.DATA, [b"from a"])
         assert (await b.receive(Lane.DATA)).sender == A
-        stolen = next(iter(b._inbound[Lane.DATA]._identities))
+        stolen = a._outbound[B][Lane.DATA]._socket.raw.get(zmq.ROUTING_ID)
         context = zmq.Context()
         raw = context.socket(zmq.DEALER)
         raw.set(zmq.LINGER, 0)

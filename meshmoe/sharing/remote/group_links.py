@@ -28,7 +28,8 @@ from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GroupAnswer, GroupConnect, GroupInvite
 from meshmoe.transport.messenger import Messenger
-from meshmoe.transport.tunnels import TunnelingTransport, listen_beside
+from meshmoe.transport.tunnels import listen_beside
+from meshmoe.transport.zmq.transport import ZmqTransport
 
 ANSWER_S = 2.0
 CONNECT_S = 3.0
@@ -161,7 +162,7 @@ class GroupLinks:
     def _is_busy(self) -> bool:
         """Return whether another group, or a tunnel that is being opened, needs the port."""
         transport = self._messenger.transport
-        return self._busy or (isinstance(transport, TunnelingTransport) and transport.tunnels.is_listening)
+        return self._busy or (isinstance(transport, ZmqTransport) and transport.tunnels.is_listening)
 
     def _basis(self) -> bytes:
         return hashlib.blake2b(self._calls.basis + build_digest(), digest_size=8).digest()

@@ -44,7 +44,7 @@ from meshmoe.transport.emulation.link_model import Arrival, LinkModel
 from meshmoe.transport.emulation.precise_timer import PreciseTimer, open_precise_timer
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.zmq.socket import ZmqSocket
-from meshmoe.transport.zmq.transport import RelaySocket, ZmqTransport
+from meshmoe.transport.zmq.transport import ZmqTransport
 
 BREAK_AFTER_S = 2.0
 """Heartbeat interval + timeout of the real transport (`meshmoe.transport.zmq.options`)."""
@@ -382,24 +382,20 @@ class ImpairedZmqTransport(ImpairedTransport):
             super()._deliver(link, arrival)
 
 
-class _Detour:
+class _Detour(RelayConnection):
     """A `RelayConnection` that ends in this process, at ``outlet``. The ``real`` one follows the emulated link."""
 
-    def __init__(self, real: RelaySocket) -> None:
-        self._inlet, outlet = (real.raw.context.socket(zmq.PAIR) for _ in range(2))
+    def __init__(self, real: RelayConnection) -> None:
+        inlet, outlet = (real.raw.context.socket(zmq.PAIR) for _ in range(2))
         channel = f"inproc://relay-{secrets.token_hex(8)}"
         outlet.bind(channel)
-        self._inlet.connect(channel)
+        inlet.connect(channel)
+        super().__init__(inlet, real.leads_there)
         self.real = real
         self.outlet = ZmqSocket(outlet)
-        self.socket = self._inlet.underlying
-
-    @property
-    def current(self) -> bool:
-        return self.real.current
 
     def close(self) -> None:
-        self._inlet.close(0)
+        super().close()
         self.outlet.close()
         self.real.close()
 
@@ -407,7 +403,7 @@ class _Detour:
 class _Relayed(list[Frame]):
     """A relay's message as the one frame of a parcel."""
 
-    def __init__(self, real: RelaySocket, content: bytes) -> None:
+    def __init__(self, real: RelayConnection, content: bytes) -> None:
         super().__init__([content])
         self._real = real
 

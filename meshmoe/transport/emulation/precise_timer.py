@@ -13,27 +13,14 @@ import ctypes
 import math
 import os
 import time
-from typing import Protocol
 
 import trio
 from trio.testing import MockClock
 
 from meshmoe.core.system import system
 
-_NEVER_S = math.inf
-
-
-class PreciseTimer(Protocol):
-    """An alarm clock for one task; others may move the alarm while it sleeps."""
-
-    def set(self, deadline_s: float) -> None:
-        """Ring at ``deadline_s`` (in trio's time) and no longer at the time set before; infinity means never."""
-
-    async def wait(self) -> None:
-        """Sleep until the alarm rings; may return early."""
-
-    def close(self) -> None:
-        """Release what the timer holds."""
+type PreciseTimer = SleepTimer | TimerFd
+"""An alarm clock for one task; others may move the alarm while it sleeps."""
 
 
 def open_precise_timer() -> PreciseTimer:
@@ -50,17 +37,17 @@ class SleepTimer:
     """The portable timer, as precise as trio's own."""
 
     def __init__(self) -> None:
-        self._deadline_s = _NEVER_S
+        self._deadline_s = math.inf
         self._scope: trio.CancelScope | None = None
 
     def set(self, deadline_s: float) -> None:
-        """See `PreciseTimer.set`."""
+        """Ring at ``deadline_s`` (in trio's time) and no longer at the time set before; infinity means never."""
         self._deadline_s = deadline_s
         if self._scope is not None:
             self._scope.deadline = deadline_s
 
     async def wait(self) -> None:
-        """See `PreciseTimer.wait`."""
+        """Sleep until the alarm rings; may return early."""
         with trio.CancelScope(deadline=self._deadline_s) as self._scope:
             try:
                 await trio.sleep_forever()
@@ -97,16 +84,16 @@ class TimerFd:
         self._spec = _Itimerspec()
 
     def set(self, deadline_s: float) -> None:
-        """See `PreciseTimer.set`."""
+        """See `SleepTimer.set`."""
         nanoseconds = 0  # which disarms
-        if deadline_s != _NEVER_S:
+        if deadline_s != math.inf:
             nanoseconds = max(1, round((deadline_s - trio.current_time()) * 1e9))
         self._spec.value.seconds, self._spec.value.nanoseconds = divmod(nanoseconds, 1_000_000_000)
         if self._libc.timerfd_settime(self._fd, 0, ctypes.byref(self._spec), None) < 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime")
 
     async def wait(self) -> None:
-        """See `PreciseTimer.wait`."""
+        """See `SleepTimer.wait`."""
         await trio.lowlevel.wait_readable(self._fd)
         # The timer may have been reset between firing and this read.
         with contextlib.suppress(BlockingIOError):

@@ -16,12 +16,13 @@ from dataclasses import dataclass
 import zmq
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system import system
 from meshmoe.core.tcp import has_listener
 from meshmoe.transport.base import LANE_LIMITS, UnreachableError
 from meshmoe.transport.codec import ENVELOPE_BYTES_MAX
-from meshmoe.transport.keyring import KeyPair, Keyring, zap_domain
+from meshmoe.transport.keyring import Keyring, zap_domain
 
 # Messages that libzmq queues for one peer (ZMQ_SNDHWM) beyond the kernel's buffer. libzmq reports progress in batches
 # of half this number, so it must cover two passes of the event loop (about 0.2 ms each): 16 parcels of 8 KiB last 1 ms
@@ -71,9 +72,7 @@ class ZmqKnobs:
             (four per lane) is reached first.
         farewell_ms: How long the *control* lane may keep sending when the transport closes (ZMQ_LINGER), so that the
             leave message gets out. Everywhere else LINGER is 0, so that closing never waits for a dead peer.
-        bulk_thread: Whether the bulk lane gets its own libzmq I/O thread. Encrypting a chunk takes 2 to 3 ms, during
-            which a shared thread would send nothing else.
-        strangers_max: Maximum number of sender names to keep identities and counters for. A mesh has tens.
+        strangers_max: Maximum number of sender names to keep connections and counters for. A mesh has tens.
     """
 
     heartbeat_interval_ms: int = 500
@@ -89,7 +88,6 @@ class ZmqKnobs:
     backlog: int = 256
     sockets_max: int = 8192
     farewell_ms: int = 200
-    bulk_thread: bool = True
     strangers_max: int = 4096
 
     def apply_receiving(self, raw: zmq.Socket[bytes], lane: Lane, keyring: Keyring | None) -> None:
@@ -109,13 +107,13 @@ class ZmqKnobs:
         raw.set(zmq.ROUTER_HANDOVER, 1)
 
     def apply_sending(
-        self, raw: zmq.Socket[bytes], lane: Lane, identity: bytes, own: KeyPair | None, peer_key: bytes | None
+        self, raw: zmq.Socket[bytes], lane: Lane, identity: bytes, keyring: Keyring | None, peer: NodeId
     ) -> None:
-        """Set the options of a DEALER to one peer on ``lane``. With keys, the peer must own ``peer_key``."""
+        """Set the options of a DEALER to one peer on ``lane``. With a keyring, the peer must own its key there."""
         self._apply_common(raw, lane)
-        if own is not None and peer_key is not None:
-            raw.set(zmq.CURVE_PUBLICKEY, own.public)
-            raw.set(zmq.CURVE_SECRETKEY, own.secret)
+        if keyring is not None and (peer_key := keyring.key_of(peer)) is not None:
+            raw.set(zmq.CURVE_PUBLICKEY, keyring.own.public)
+            raw.set(zmq.CURVE_SECRETKEY, keyring.own.secret)
             raw.set(zmq.CURVE_SERVERKEY, peer_key)
         raw.set(zmq.ROUTING_ID, identity)
         raw.set(zmq.SNDHWM, _SEND_HWM[lane])
@@ -141,8 +139,8 @@ class ZmqKnobs:
         raw.set(zmq.LINGER, 0)
         # With any limit here, a peer's ping can abort the process. `meshmoe.transport.zmq.window` limits the queue.
         raw.set(zmq.RCVHWM, 0)
-        if self.bulk_thread:
-            raw.set(zmq.AFFINITY, 2 if lane is Lane.BULK else 1)
+        # Encrypting a chunk takes 2 to 3 ms, which would delay the other lanes if they shared its I/O thread.
+        raw.set(zmq.AFFINITY, 2 if lane is Lane.BULK else 1)
         # A longer message closes the connection that carries it, before memory is allocated for it.
         raw.set(zmq.MAXMSGSIZE, LANE_LIMITS[lane].parcel_bytes_max + ENVELOPE_BYTES_MAX)
         raw.set(zmq.HANDSHAKE_IVL, self.handshake_ms_max)

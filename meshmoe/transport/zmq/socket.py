@@ -1,6 +1,6 @@
 """ZeroMQ sockets on trio: sending, receiving on a lane, and authenticating connections.
 
-pyzmq has no trio backend, so this module waits on the socket's file descriptor itself. That has three pitfalls:
+pyzmq has no trio backend, so this module waits on the socket's file descriptor itself. That has two pitfalls:
 
 - The descriptor is *edge-triggered*. It becomes readable when libzmq's I/O thread posts a command to the socket, and
   any call into the socket (send, recv, reading EVENTS) may consume that signal. A task may therefore wait on the
@@ -9,9 +9,6 @@ pyzmq has no trio backend, so this module waits on the socket's file descriptor 
   waits for the descriptor to become readable.
 - A send that fails with EAGAIN may not have processed the socket's pending commands (libzmq throttles that to about
   once per millisecond). Reading EVENTS always processes them.
-- A multipart message goes out frame by frame. If the connection dies between two frames, libzmq either accepts the rest
-  and discards it, or returns EAGAIN and then discards everything up to the next final frame. In the second case the
-  interrupted message must be completed before it is sent again, or the retry itself would be discarded.
 
 Cancellation: `recv` and `send` have no checkpoint between moving the message and returning, so a cancelled call has had
 no effect. Each socket is used in one direction by one task at a time; a second task gets `trio.BusyResourceError`.
@@ -42,7 +39,6 @@ from meshmoe.transport.codec import Frame, unseal
 from meshmoe.transport.keyring import (
     KEY_BYTES,
     GuestRateLimiter,
-    Identity,
     Keyring,
     WarningLimiter,
     identity_bytes,
@@ -81,9 +77,12 @@ class ZmqSocket:
         self._parked_for = 0
 
     def send_nowait(self, frames: Sequence[Frame]) -> bool:
-        """Send one message if the socket takes it now, and return whether it did. It never takes a part of one.
+        """Send one message if the socket takes it now, and return whether it did.
 
-        Frames of `ZERO_COPY_BYTES_MIN` and more are kept alive, and must not be written to, until they are sent.
+        Only a ROUTER may be given several frames. It refuses at the first or not at all, whereas a DEALER whose
+        connection dies between two frames would also discard the next message.
+
+        A last frame of `ZERO_COPY_BYTES_MIN` or more is kept alive, and must not be written to, until it is sent.
         """
         if self._closed:
             raise trio.ClosedResourceError("this ZeroMQ socket is closed")
@@ -209,21 +208,14 @@ class ZmqSocket:
         self._busy = True
 
     def _try_send(self, frames: Sequence[Frame]) -> bool:
-        last = len(frames) - 1
-        for position, frame in enumerate(frames):
-            flags = zmq.NOBLOCK if position == last else zmq.NOBLOCK | zmq.SNDMORE
-            try:
-                self.raw.send(frame, flags, copy=len(frame) < ZERO_COPY_BYTES_MIN)
-            except zmq.Again:
-                if position:
-                    self._finish_dropped(last - position)
-                return False
+        *leading, last = frames
+        try:
+            for frame in leading:
+                self.raw.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
+            self.raw.send(last, zmq.NOBLOCK, copy=len(last) < ZERO_COPY_BYTES_MIN)
+        except zmq.Again:
+            return False
         return True
-
-    def _finish_dropped(self, frames_left: int) -> None:
-        """The connection died in mid-message: feed libzmq what it will drop, so that the next send starts afresh."""
-        for left in range(frames_left, 0, -1):
-            self.raw.send(b"", zmq.NOBLOCK if left == 1 else zmq.NOBLOCK | zmq.SNDMORE)
 
     def _try_recv(self) -> list[zmq.Frame] | None:
         try:
@@ -289,7 +281,7 @@ class InboundLane:
     """
 
     def __init__(
-        self, raw: zmq.Socket[bytes], lane: Lane, stats: PeerStats, identities_max: int, keyring: Keyring | None
+        self, raw: zmq.Socket[bytes], lane: Lane, stats: PeerStats, callers_max: int, keyring: Keyring | None
     ) -> None:
         self._socket = ZmqSocket(raw)
         self._clock = trio.lowlevel.current_clock()
@@ -298,10 +290,8 @@ class InboundLane:
         self._port = int((raw.get(zmq.LAST_ENDPOINT) or b"").rstrip(b"\0").rpartition(b":")[2])  # type: ignore[union-attr]
         self._lane = lane
         self._stats = stats
-        self._identities_max = identities_max
-        self._identities: dict[bytes, Identity] = {}
         self._complaints = WarningLimiter(logger)
-        self._callers = Callers(keyring, identities_max)
+        self._callers = Callers(keyring, callers_max)
 
     def has_caller(self, peer: NodeId) -> bool:
         """Return whether `write_back` may succeed."""
@@ -332,7 +322,8 @@ class InboundLane:
     async def receive(self) -> Parcel:
         """Wait for the next parcel."""
         while True:
-            parcel = self.accept(await self._socket.recv())
+            routing_id, *frames = await self._socket.recv()
+            parcel = self.accept(routing_id.bytes, frames)
             if parcel is not None:
                 return parcel
 
@@ -354,22 +345,17 @@ class InboundLane:
         name = raw.recv() if receive is None else receive(raw.underlying)
         return name, raw.recv_multipart(copy=False)
 
-    def accept(self, message: Sequence[zmq.Frame]) -> Parcel | None:
-        """Convert a message into a parcel. An invalid message is counted, and None is returned."""
-        routing_id, *frames = message
-        return self.accept_from(routing_id.bytes, frames)
-
     def close(self) -> None:
         """Stop listening; a waiting `receive` gets `trio.ClosedResourceError`."""
         self._socket.close()
 
-    def accept_from(self, routing_id: bytes, frames: Sequence[zmq.Frame]) -> Parcel | None:
+    def accept(self, routing_id: bytes, frames: Sequence[zmq.Frame]) -> Parcel | None:
         """Convert a message of at least one frame into a parcel. Returns None for a marker or an invalid one."""
         if routing_id[:1] == b"\0":
             # A newer connection with the same identity has taken over, and libzmq has renamed this one. Its original
             # identity, if it had one, is still in the message's metadata.
             routing_id = _announced_identity(frames[-1])
-        identity = self._identify(routing_id)
+        identity = parse_identity(routing_id)
         if identity is None or identity.lane is not self._lane:
             self._refuse(f"a connection that calls itself {routing_id[:100]!r}")
             return None
@@ -414,16 +400,6 @@ class InboundLane:
         if self._lane is Lane.CONTROL:
             return ("", user) if self._guests.admits(user.encode(), now_s) else ("guest rate limit exceeded", "")
         return f"the key is that of {owner or 'nobody'}", ""
-
-    def _identify(self, routing_id: bytes) -> Identity | None:
-        identity = self._identities.get(routing_id)
-        if identity is None:
-            identity = parse_identity(routing_id)
-            if identity is not None:
-                if len(self._identities) >= self._identities_max:
-                    self._identities.clear()
-                self._identities[routing_id] = identity
-        return identity
 
     def _refuse(self, what: str) -> None:
         """Count a dropped message, and log it occasionally."""
@@ -478,7 +454,7 @@ class InboundThread:
             while not self._stopping:
                 name, frames = self.lane.wait(self._receive)
                 if len(frames[0]):  # an empty message is this node's own wake-up call
-                    parcel = self.lane.accept_from(name, frames)
+                    parcel = self.lane.accept(name, frames)
                     if parcel is not None:
                         self._take(parcel)
         except Exception as error:  # usually out of memory
@@ -514,11 +490,6 @@ class ZapHandler:
         self._keyring = keyring
         self._guests = GuestRateLimiter(burst=16, per_s=2)
         self._complaints = WarningLimiter(logger)
-
-    @property
-    def refused(self) -> int:
-        """The number of refused handshakes."""
-        return self._complaints.count
 
     async def run(self) -> None:
         """Answer until closed."""

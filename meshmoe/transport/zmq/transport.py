@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
-from typing import NamedTuple
 
 import trio
 import zmq
@@ -34,6 +33,7 @@ from meshmoe.transport.base import (
     LossListener,
     Parcel,
     PeerStats,
+    RelayConnection,
     SendParcel,
     UnreachableError,
 )
@@ -92,7 +92,7 @@ async def open_zmq_transport(
     Raises:
         ConfigError: The address or a port cannot be listened on.
     """
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2 if knobs.bulk_thread else 1)
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2)
     context.set(zmq.MAX_SOCKETS, knobs.sockets_max)
     thread: InboundThread | None = None
     try:
@@ -117,7 +117,7 @@ async def open_zmq_transport(
 
 
 class ZmqTransport:
-    """Implements `ThreadedTransport`, `MultipathTransport` and `TunnelingTransport`; made by `open_zmq_transport`.
+    """A `ThreadedTransport` that can choose among a peer's addresses, and use tunnels; made by `open_zmq_transport`.
 
     Attributes:
         thread: The thread that receives the data lane; None until `hand_data` is called.
@@ -225,7 +225,10 @@ class ZmqTransport:
         return host == own or ((own == "::" or (own == "0.0.0.0" and ":" not in host)) and is_own(host))
 
     def hosts_of(self, peer: NodeId) -> list[str]:
-        """See `MultipathTransport.hosts_of`."""
+        """Return the IP addresses at which ``peer`` may be reached, including those in use.
+
+        While it is reached through a tunnel, these include one or both of `TUNNEL_WAYS`.
+        """
         hosts = literal_hosts(self._target(peer, Lane.CONTROL).hosts) if peer in self._wanted else []
         found = self.hosts_in_use(peer)
         if THROUGH_MEMBERS in found and self.has_caller(peer):
@@ -233,21 +236,21 @@ class ZmqTransport:
         return sorted({host_of(address_of(host, 0)) for host in hosts} | found)
 
     def hosts_in_use(self, peer: NodeId) -> set[str]:
-        """See `MultipathTransport.hosts_in_use`."""
+        """Return the IP addresses to which the lanes of ``peer`` are connected; empty unless all of them are."""
         lanes = self._outbound.get(peer, {}).values()
         if not all(outbound.connected for outbound in lanes):
             return set()
         return {outbound.way for outbound in lanes if outbound.way is not None}
 
     async def is_refusing(self, peer: NodeId) -> bool:
-        """See `MultipathTransport.is_refusing`."""
+        """Return whether the machine at which ``peer`` last answered reports that nothing listens on its port."""
         outbound = self._outbound.get(peer, {}).get(Lane.CONTROL)
         if outbound is None or outbound.way is None or outbound.way in TUNNEL_WAYS:
             return False
         return await is_refused(outbound.way, self._wanted[peer].control_port)
 
     def way_to(self, peer: NodeId) -> str | None:
-        """See `TunnelingTransport.way_to`."""
+        """Return the IP address or the one of `TUNNEL_WAYS` by which the control lane is connected now, if it is."""
         outbound = self._outbound.get(peer, {}).get(Lane.CONTROL)
         return outbound.way if outbound is not None and outbound.connected else None
 
@@ -272,12 +275,22 @@ class ZmqTransport:
 
     @asynccontextmanager
     async def open_path(self, peer: NodeId, host: str) -> AsyncIterator[SendParcel]:
-        """See `MultipathTransport.open_path`."""
+        """Open a further connection to the bulk lane of ``peer`` at one address, for the duration of a block.
+
+        Raises:
+            UnreachableError: The peer does not answer there.
+        """
         with closing(await self._connect_at(peer, Lane.BULK, host)) as outbound:
             yield outbound.send
 
     async def move(self, peer: NodeId, host: str) -> None:
-        """See `MultipathTransport.move`."""
+        """Connect all lanes of ``peer`` at one address, and then send on those connections.
+
+        No parcel is lost, but later ones may overtake those that are still on the old connections.
+
+        Raises:
+            UnreachableError: The peer does not answer there. The old connections stay.
+        """
         with ExitStack() as undo:
             opened = {lane: undo.enter_context(closing(await self._connect_at(peer, lane, host))) for lane in Lane}
             lanes = self._outbound.get(peer)
@@ -319,7 +332,7 @@ class ZmqTransport:
 
     def _key_changed(self, peer: NodeId) -> None:
         endpoints = self._wanted.get(peer)
-        if endpoints is not None and not self._closed:
+        if endpoints is not None:
             with suppress(UnreachableError):  # the next post to the peer raises it
                 self.connect(peer, endpoints)
 
@@ -341,21 +354,19 @@ class ZmqTransport:
         outbound = self._outbound.get(peer, {}).get(Lane.DATA)
         return outbound is not None and outbound.post_at_once(frames)
 
-    def open_relay(self, peer: NodeId) -> RelaySocket | None:
+    def open_relay(self, peer: NodeId) -> RelayConnection | None:
         """See `ThreadedTransport.open_relay`."""
         outbound = self._outbound.get(peer, {}).get(Lane.DATA)
         if outbound is None or not outbound.connected or outbound.address is None:
             return None
-        key = self._keyring.key_of(peer) if self._keyring is not None else None
-        own = self._keyring.own if self._keyring is not None else None
         raw = self._context.socket(zmq.DEALER)
         name = b"r/%d/%d/%b" % (self._generation, secrets.randbits(62), self._node.encode("ascii"))
-        self._knobs.apply_sending(raw, Lane.DATA, name, own, key)
+        self._knobs.apply_sending(raw, Lane.DATA, name, self._keyring, peer)
         if outbound.way in TUNNEL_WAYS:
             connect_to_tunnel(raw, f"tcp://{outbound.address}", name, Lane.DATA)
         else:
             raw.connect(f"tcp://{outbound.address}")
-        return RelaySocket(raw, partial(self._leads_to, peer, outbound, outbound.address))
+        return RelayConnection(raw, partial(self._leads_to, peer, outbound, outbound.address))
 
     def _leads_to(self, peer: NodeId, outbound: OutboundLane, address: str) -> bool:
         is_current = self._outbound.get(peer, {}).get(Lane.DATA) is outbound
@@ -406,6 +417,8 @@ class ZmqTransport:
         self._outbound.clear()
         if self._zap is not None:
             self._zap.close()
+        if self._keyring is not None:
+            self._keyring.forget_listener(self._key_changed)
 
     async def _look_after_lanes(self) -> None:
         """Read what peers write to sending sockets, and try tunnels for the lanes that are not connected."""
@@ -516,10 +529,9 @@ class ZmqTransport:
         # The number is unguessable, so nobody else can take over this connection at the peer (ROUTER_HANDOVER).
         identity = Identity(lane, self._generation, secrets.randbits(62), self._node)
         direct = identity._replace(connection=identity.connection | CALLS_BACK) if lane is Lane.CONTROL else identity
-        own = self._keyring.own if self._keyring is not None else None
         with ExitStack() as undo:
             raw = undo.enter_context(self._context.socket(zmq.DEALER))
-            self._knobs.apply_sending(raw, lane, identity_bytes(direct), own, target.key)
+            self._knobs.apply_sending(raw, lane, identity_bytes(direct), self._keyring, peer)
             # pyzmq's get_monitor_socket names the channel after the descriptor. A new socket can get that descriptor
             # before libzmq has released the old channel, which fails with "address in use".
             channel = f"inproc://monitor-{identity.connection}"
@@ -554,24 +566,3 @@ async def _drain(outbound: OutboundLane) -> None:
     """Close a lane after its parcels have had time to leave. libzmq does not report when they have."""
     with closing(outbound):
         await trio.sleep(_DRAIN_S)
-
-
-class RelaySocket(NamedTuple):
-    """See `meshmoe.transport.base.RelayConnection`."""
-
-    raw: zmq.Socket[bytes]
-    leads_there: Callable[[], bool]
-
-    @property
-    def socket(self) -> int:
-        """See `RelayConnection.socket`."""
-        return self.raw.underlying
-
-    @property
-    def current(self) -> bool:
-        """See `RelayConnection.current`."""
-        return self.leads_there()
-
-    def close(self) -> None:
-        """See `RelayConnection.close`."""
-        self.raw.close(0)

@@ -1,4 +1,4 @@
-"""The socket wrapper alone: the edge-triggered descriptor, cancellation, closing, messages cut short."""
+"""The socket wrapper alone: the edge-triggered descriptor, cancellation and closing."""
 
 import pytest
 import trio
@@ -156,44 +156,3 @@ async def test_buffers_sent_without_copying_outlive_their_owner():
             await pair.a.send([bytes([number]) * (1 << 20)])
         for number in range(20):
             assert (await pair.b.recv())[0].bytes == bytes([number]) * (1 << 20)
-
-
-class BreaksInMidMessage:
-    """A raw socket whose connection dies after the first frame: EAGAIN on the second, as libzmq's lb_t does it."""
-
-    def __init__(self, raw: zmq.Socket) -> None:
-        self.raw = raw
-        self.dropping = False
-        self.broken = False
-        self.frames_seen = 0
-
-    def get(self, option):
-        return self.raw.get(option)
-
-    def close(self, linger=None):
-        self.raw.close(linger)
-
-    def send(self, frame, flags, copy=True):
-        more = bool(flags & zmq.SNDMORE)
-        if self.dropping:
-            self.dropping = more
-            return
-        self.frames_seen += 1
-        if self.frames_seen == 2 and not self.broken:
-            self.broken = True
-            self.dropping = more
-            raise zmq.Again
-        if self.broken:
-            self.raw.send(frame, flags, copy=copy)
-
-
-@pytest.mark.parametrize("frames", [[b"1", b"2"], [b"1", b"2", b"3"], [b"1", b"2", b"3", b"4"]])
-@trio_test
-async def test_a_message_cut_short_is_sent_again_whole(frames):
-    async with Pair() as pair:
-        fragile = ZmqSocket(BreaksInMidMessage(pair.raw_a))
-        assert not fragile.send_nowait(frames)
-        assert fragile.send_nowait(frames)
-        assert fragile.send_nowait([b"next"])
-        assert contents(await pair.b.recv()) == frames
-        assert contents(await pair.b.recv()) == [b"next"]
