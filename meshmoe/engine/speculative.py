@@ -12,7 +12,7 @@ Verification is not free: in an MoE model each extra row loads its own experts, 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
 from operator import ne
 from statistics import median
@@ -111,10 +111,9 @@ def parse_draft_mode(text: str) -> DraftMode:
 class PromptLookup:
     """An index from each n-gram of one sequence to the end of its most recent occurrence."""
 
-    def __init__(self, ids: Iterable[int] = ()) -> None:
+    def __init__(self) -> None:
         self._ids: list[int] = []
         self._ends: dict[int, dict[tuple[int, ...], int]] = {n: {} for n in CONTEXTS}
-        self.catch_up(list(ids))
 
     def catch_up(self, ids: Sequence[int]) -> None:
         """Index the tokens added since the last call. ``ids`` is the whole sequence."""
@@ -125,24 +124,16 @@ class PromptLookup:
                     ends[tuple(self._ids[at - n :])] = at
             self._ids.append(ids[at])
 
-    def draft(self, count: int, ahead: Sequence[int] = ()) -> tuple[list[int], int]:
-        """Return up to ``count`` draft tokens and the length of the matched n-gram, or ``([], 0)`` without a match.
+    def draft(self, ahead: Sequence[int] = ()) -> tuple[int, int] | None:
+        """Return a draft token and the length of the matched n-gram, or None without a match.
 
         ``ahead`` holds unverified tokens after the sequence, which the draft continues.
         """
         last = (*self._ids[-CONTEXTS[0] :], *ahead)
         for n in CONTEXTS:
-            end = self._ends[n].get(last[-n:])
-            if end is not None:
-                break
-        else:
-            return [], 0
-        drafted: list[int] = []
-        for place in range(end, end + count):
-            # Past the end of the sequence the draft copies from itself, so a loop continues as a loop.
-            written = len(self._ids)
-            drafted.append(self._ids[place] if place < written else drafted[place - written])
-        return drafted, n
+            if (end := self._ends[n].get(last[-n:])) is not None:
+                return self._ids[end], n
+        return None
 
 
 class _Rate:
@@ -214,34 +205,28 @@ class DraftLengths:
         # The median, because a model's first token after a pause includes the prefill of what it has missed.
         return median(times_s) if len(times_s) >= 3 else _TIME_PRIOR * sum(self.step_times())
 
-    def promise(self, context: int, beside: int, most: int) -> tuple[float, int]:
-        """Return the expected gain in a step's throughput from one request's draft, and the best draft length.
+    def promise(self, source: int, beside: int, most: int) -> float:
+        """Return the expected gain in a step's throughput from one request's best draft, or 1 if none is worthwhile.
 
         Args:
-            context: The source; 0 for none.
+            source: The draft's source.
             beside: Number of rows that other requests have in the step.
             most: The longest draft to consider.
         """
-        if not context or not most:
-            return 1.0, 0
-        acceptance = self.acceptance(context)
-        draft_s = self.draft_s(context)
+        acceptance = self.acceptance(source)
+        draft_s = self.draft_s(source)
         step_s, row_s = self.step_times()
         plain_s = step_s + (beside + 1) * row_s
         tokens = beside + 1.0
         alive = 1.0
-        best = GAIN_MIN
-        length = 0
+        best = 1.0
         for depth in range(1, most + 1):
             alive *= acceptance
             tokens += alive
-            gain = tokens / (beside + 1) * plain_s / (plain_s + depth * (row_s + draft_s))
-            if gain > best:
-                best = gain
-                length = depth
-        return (best, length) if length else (1.0, 0)
+            best = max(best, tokens / (beside + 1) * plain_s / (plain_s + depth * (row_s + draft_s)))
+        return best if best > GAIN_MIN else 1.0
 
-    def guessed(self, count: int, seconds: float, source: int = MTP) -> None:
+    def guessed(self, count: int, seconds: float, source: int) -> None:
         """Record that a model took ``seconds`` to draft ``count`` tokens, which is 0 if it only prefilled."""
         measured = self._sources[source]
         measured.spent_s = measured.spent_s * _DECAY + seconds
@@ -249,19 +234,14 @@ class DraftLengths:
         if count:
             measured.times_s.append(seconds / count)
 
-    def checked(self, context: int, drafted: int, right: int, confidence: float | None = None) -> None:
-        """Record that the first ``right`` of a source's ``drafted`` tokens were accepted."""
-        measured = self._sources[context]
-        name = _SOURCE_NAMES[context]
-        hits = [True] * right
-        if right < drafted:
-            hits.append(False)
-        for hit in hits:
-            measured.rate.add(hit=hit)
-            if confidence is not None:
-                measured.rate_at(confidence).add(hit=hit)
-            self.proposed[name] += 1
-            self.accepted[name] += hit
+    def checked(self, source: int, confidence: float | None = None, *, hit: bool) -> None:
+        """Record whether a source's token was right. ``confidence`` is as for `acceptance`."""
+        measured = self._sources[source]
+        measured.rate.add(hit=hit)
+        if confidence is not None:
+            measured.rate_at(confidence).add(hit=hit)
+        self.proposed[_SOURCE_NAMES[source]] += 1
+        self.accepted[_SOURCE_NAMES[source]] += hit
 
     def advance(self, seconds: float) -> None:
         """Let a decode step's time pass. A model that has not drafted for long is then tried again."""
@@ -275,7 +255,7 @@ class DraftLengths:
 
 
 class DraftSequence(Protocol):
-    """One request's state in a draft model. It implements `logits`, or else `guess`, which is slower."""
+    """One request's state in a draft model."""
 
     @property
     def reads_prompt(self) -> bool:
@@ -309,14 +289,6 @@ class DraftSequence(Protocol):
         Returns:
             ``[vocabulary]`` float32, valid until the next call for any request. None if it cannot predict now.
         """
-        return None
-
-    def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
-        """Draft up to ``count`` tokens that follow ``ids``. ``choose`` samples one, given the draft before it."""
-        found: list[int] = []
-        while len(found) < count and (logits := self.logits(ids, found)) is not None:
-            found.append(choose(logits, found))
-        return found
 
     def close(self) -> None:
         """Free the sequence's KV cache."""

@@ -16,7 +16,7 @@ Drafter-Invariant Speculative Decoding"). The output is always the model's own s
 of tokens per pass. docs/concepts.md explains why rejection sampling is not used.
 
 The C library finds the winner without sorting, and draws the delays of only the few tokens that can win
-(``native/source/sampling.h``). `distribution` states plainly which tokens the filters leave.
+(``native/source/sampling.h``).
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class Sampler:
         """How often each token was sampled. Maintained only for frequency and presence penalties."""
         self._last = None if params.penalty_tokens is None else deque(prompt_ids, params.penalty_tokens)
         """The recent tokens that penalties look at, if ``penalty_tokens`` limits them."""
-        self._bias = _indexed(params.logit_bias)
+        self._biased_ids = np.array([token for token, _ in params.logit_bias], np.int64)
+        self._biases = np.array([bias for _, bias in params.logit_bias], np.float32)
         self._never, self._never_first = (np.array(ids, np.int64) for ids in (never, [*never, *never_first]))
         self._adjusts = bool(
             params.logit_bias or never or never_first or self._counted or params.repetition_penalty != 1
@@ -155,19 +156,18 @@ class Sampler:
             return Choice(token_id, None, ())
         return with_logprobs(token_id, logits.contiguous(), params.logprobs)
 
-    def guess(self, logits: Tensor, ahead: Sequence[int]) -> int:
+    def draft(self, logits: Tensor, ahead: Sequence[int]) -> tuple[int, float]:
         """Sample a draft token as `choose` would after the tokens ``ahead``, without changing the sampler's state.
 
         The grammar is ignored: a draft token that violates it is simply rejected during verification.
 
         Args:
-            logits: ``[V]`` from the draft model. They are not modified.
+            logits: ``[V]`` contiguous float32 from the draft model. They are not modified.
             ahead: The tokens drafted since the last sampled one.
-        """
-        return self._winner(logits.to(torch.float32), ahead)
 
-    def draft(self, logits: Tensor, ahead: Sequence[int]) -> tuple[int, float]:
-        """Like `guess` for contiguous float32 logits, but also return the probability that they give to the token."""
+        Returns:
+            The token, and the probability that the logits give to it.
+        """
         token_id = self._winner(logits, ahead)
         return token_id, math.exp(with_logprobs(token_id, logits, 0).logprob or 0.0)
 
@@ -197,8 +197,7 @@ class Sampler:
         params = self._params
         scores = self._scratch.numpy()  # Numpy, because torch would wake its threads.
         scores[:] = logits.numpy()
-        if self._bias is not None:
-            scores[self._bias[0]] += self._bias[1]
+        scores[self._biased_ids] += self._biases
         never = self._never if self._place or ahead else self._never_first
         if len(never):
             before = scores[never]
@@ -211,8 +210,11 @@ class Sampler:
         else:
             counts = self._counts + Counter(ahead) if ahead else self._counts
             seen = list(self._seen | dict.fromkeys(ahead) if ahead else self._seen)
-        apply_repetition_penalty(self._scratch, seen, params.repetition_penalty, in_place=True)
-        return apply_frequency_penalties(self._scratch, counts if self._counted else {}, params, in_place=True)
+        if seen and params.repetition_penalty != 1.0:
+            apply_repetition_penalty(scores, seen, params.repetition_penalty)
+        if self._counted:
+            apply_frequency_penalties(scores, counts, params)
+        return self._scratch
 
 
 def _checked(result: int) -> int:
@@ -238,70 +240,19 @@ def with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
     return Choice(token_id, logprobs[0], tuple(zip(ids[1:], logprobs[1:], strict=True)))
 
 
-def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *, in_place: bool = False) -> Tensor:
-    """Divide the positive and multiply the negative ``[V]`` logits of the distinct ``seen`` tokens by ``penalty``."""
-    if penalty == 1.0 or not seen:
-        return logits
+def apply_repetition_penalty(scores: NDArray[np.float32], seen: list[int], penalty: float) -> None:
+    """Divide the positive and multiply the negative ``[V]`` scores of the distinct ``seen`` tokens by ``penalty``."""
     ids = np.fromiter(seen, np.int64, len(seen))
     factor = np.float32(penalty)
-    logits = logits if in_place else logits.clone()
-    values = logits.numpy()[ids]
+    values = scores[ids]
     with np.errstate(over="ignore"):  # A token masked with the lowest float may overflow to -inf, and stays masked.
-        logits.numpy()[ids] = np.where(values < 0, values * factor, values / factor)
-    return logits
+        scores[ids] = np.where(values < 0, values * factor, values / factor)
 
 
-def apply_frequency_penalties(
-    scores: Tensor, counts: Mapping[int, int], params: SamplingParams, *, in_place: bool = False
-) -> Tensor:
-    """Subtract the frequency and presence penalties, as OpenAI's API defines them, from ``[V]`` float32 scores."""
-    if not counts:
-        return scores
+def apply_frequency_penalties(scores: NDArray[np.float32], counts: Mapping[int, int], params: SamplingParams) -> None:
+    """Subtract the frequency and presence penalties, as OpenAI's API defines them, from ``[V]`` scores."""
     ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))
-    costs = (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
-    scores = scores if in_place else scores.clone()
-    scores.numpy()[ids] -= costs
-    return scores
-
-
-def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], NDArray[np.float32]] | None:
-    """Split a logit bias into arrays of token ids and float32 values. Returns None if it is empty."""
-    if not amounts:
-        return None
-    ids, values = zip(*amounts, strict=True)
-    return np.array(ids, np.int64), np.array(values, np.float32)
-
-
-def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor]:
-    """Return the distribution to sample from, after temperature, top-k, top-p and min-p.
-
-    This is for analysis and tests. It uses torch, so a token at the very edge of a filter may differ from `Sampler`'s.
-
-    Args:
-        scores: ``[V]`` float32, after penalties.
-        params: Sampling parameters whose temperature is not greedy.
-
-    Returns:
-        The remaining token ids, ``[n]`` int64, and their probabilities, ``[n]`` float64, which sum to 1.
-    """
-    # Relative to the best, so that a tiny temperature cannot overflow.
-    scores = (scores - scores.max()) / params.temperature
-    ids = torch.arange(len(scores))
-    if 0 < params.top_k < len(scores):
-        threshold = torch.topk(scores, params.top_k).values[-1]
-        ids = torch.nonzero(scores >= threshold).squeeze(1)
-    if params.top_p < 1.0:
-        ids = ids[_nucleus(torch.softmax(scores[ids], dim=0), params.top_p)]
-    if params.min_p > 0.0:
-        probs = torch.softmax(scores[ids], dim=0)
-        ids = ids[probs >= params.min_p * probs.max()]
-    return ids, torch.softmax(scores[ids].to(torch.float64), dim=0)
-
-
-def _nucleus(probs: Tensor, top_p: float) -> Tensor:
-    """Return the indices of the smallest set of top tokens whose probability reaches ``top_p``, likeliest first."""
-    best = torch.sort(probs, descending=True, stable=True)
-    return best.indices[: int(torch.searchsorted(best.values.double().cumsum(0), top_p)) + 1]
+    scores[ids] -= (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
 
 
 def check_params(params: SamplingParams, vocabulary: int) -> None:

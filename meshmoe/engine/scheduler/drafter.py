@@ -33,7 +33,6 @@ from meshmoe.engine.speculative import (
     DraftMode,
     DraftSequence,
     PromptLookup,
-    common_length,
 )
 
 MODEL_REQUESTS_MAX = 3
@@ -95,9 +94,9 @@ class Drafter:
     @property
     def reads_prompt(self) -> bool:
         """Whether `note` should get the hidden states of all prompt tokens."""
-        return self.wants_hidden and getattr(self.mtp, "reads_prompt", False)
+        return self.wants_hidden and self._models[MTP].reads_prompt
 
-    def draft(self, ids: Sequence[int], lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
+    def draft(self, ids: Sequence[int], lengths: DraftLengths, beside: int, most: int) -> list[int]:
         """Draft the tokens for a step that starts with the last verified token.
 
         Args:
@@ -105,29 +104,27 @@ class Drafter:
             lengths: The node's measurements.
             beside: Number of rows that other requests have in the step.
             most: The longest draft allowed.
-
-        Returns:
-            The tokens, and the source of the first one, or 0.
         """
         most = min(most, self._mode.length)
         if most <= 0:
-            return [], 0
+            return []
+        self._catch_up(ids, lengths)
         row_tokens = tokens_per_s = 0.0
         if self._mode.kind == "auto":
-            sources, match = self._sources(ids, lengths)
-            gain = max((lengths.promise(source, beside, most)[0] for source in sources), default=1.0)
+            matches = self._look_up((), lengths)
+            sources = [*self.models, *(one.source for one in matches)]
+            gain = max((lengths.promise(source, beside, most) for source in sources), default=1.0)
             if gain == 1.0:
-                self.chain = self.chain or ([] if match is None else [match])
-                return [], 0
+                self.chain = self.chain or matches
+                return []
             step_s, row_s = lengths.step_times()
             tokens_per_s = gain * (beside + 1) / (step_s + (beside + 1) * row_s)
             row_tokens = tokens_per_s * row_s
-        found = self._extend(ids, most, lengths, row_tokens, tokens_per_s)
-        return [one.token for one in found], found[0].source if found else 0
+        return self._extend(ids, most, lengths, row_tokens, tokens_per_s)
 
     def _extend(
         self, ids: Sequence[int], most: int, lengths: DraftLengths, row_tokens: float, tokens_per_s: float
-    ) -> list[Draft]:
+    ) -> list[int]:
         """Draft tokens for as long as they are worth their cost.
 
         Args:
@@ -138,7 +135,6 @@ class Drafter:
                 drafts before it are right with a greater probability.
             tokens_per_s: The cost of a second of drafting, in generated tokens.
         """
-        self._catch_up(ids, lengths)
         chain = self.chain
         tokens = list[int]()
         alive = 1.0
@@ -153,7 +149,7 @@ class Drafter:
             if alive <= row_tokens:
                 break
             tokens.append(chain[len(tokens)].token)
-        return chain[: len(tokens)]
+        return tokens
 
     def note(self, cache: KvSequence, begin: int, hidden: Tensor, ids: Sequence[int] = ()) -> None:
         """Give `mtp` the hidden states ``[n, H]`` of the verified ``ids`` from ``begin`` on, which are in ``cache``."""
@@ -171,29 +167,25 @@ class Drafter:
         for sequence in self._models.values():
             sequence.close()
 
-    def _sources(self, ids: Sequence[int], lengths: DraftLengths) -> tuple[list[int], Draft | None]:
-        """Return the sources that can continue the verified tokens, and prompt lookup's token if it has one."""
-        self._catch_up(ids, lengths)
-        match = self._look_up((), lengths)
-        return [*self.models, *([] if match is None else [match.source])], match
-
     def _catch_up(self, ids: Sequence[int], lengths: DraftLengths) -> None:
         """Compare the proposals with the tokens that have been generated since."""
         self._lookup.catch_up(ids)
         while self.chain and self._verified < len(ids):
             first = self.chain.pop(0)
             is_right = first.token == ids[self._verified]
-            lengths.checked(first.source, 1, is_right, first.confidence)
+            lengths.checked(first.source, first.confidence, hit=is_right)
             self._verified += 1
             if not is_right:
                 self.chain.clear()
         self._verified = len(ids)
 
-    def _look_up(self, ahead: Sequence[int], lengths: DraftLengths) -> Draft | None:
-        found, source = self._lookup.draft(1, ahead)
-        if not found or found[0] < 0:  # Image rows cannot be generated.
-            return None
-        return Draft(found[0], source, None, lengths.acceptance(source))
+    def _look_up(self, ahead: Sequence[int], lengths: DraftLengths) -> list[Draft]:
+        """Return prompt lookup's token, if it has one."""
+        found = self._lookup.draft(ahead)
+        if found is None or found[0] < 0:  # Image rows cannot be generated.
+            return []
+        token, source = found
+        return [Draft(token, source, None, lengths.acceptance(source))]
 
     def _propose(
         self,
@@ -206,8 +198,7 @@ class Drafter:
         tokens_per_s: float,
     ) -> list[Draft]:
         """Get tokens from the best source. A model that should not draft again is removed from ``models``."""
-        match = self._look_up(ahead, lengths)
-        matches = [] if match is None else [match]
+        matches = self._look_up(ahead, lengths)
         if self._mode.kind != "auto":
             return self._predict(models[0], ids, ahead, most, lengths) if models else matches
         if MTP in models and len(ahead) >= MTP_DEPTH_MAX:
@@ -223,7 +214,7 @@ class Drafter:
             depths = range(1, MTP_DEPTH_MAX - len(ahead))
             count = 1 + sum(worth(source, lengths.acceptance(source) ** depth) > row_tokens for depth in depths)
             found = self._predict(source, ids, ahead, count, lengths)
-            if not found or _drafts_runs(self._models[source]):
+            if not found or self._models[source].drafts_runs:
                 models.remove(source)
             if found:
                 return found
@@ -234,22 +225,14 @@ class Drafter:
     ) -> list[Draft]:
         """Get ``count`` tokens from a model that `DraftSequence.drafts_runs`, and one from any other."""
         began_s = perf_counter()
-        found: Sequence[tuple[int, float | None]] = []
+        found = list[tuple[int, float]]()
         model = self._models[source]
-        if _drafts_runs(model):
+        if model.drafts_runs:
             found = model.draft_run(ids, ahead, count, self._sampler.settings_after(ahead))
-        elif getattr(model.guess, "__func__", None) is not DraftSequence.guess:  # It has no `logits`.
-            tokens = model.guess(ids, self._sampler.guess, len(ahead) + 1)
-            if common_length(tokens, ahead) == len(ahead) < len(tokens):
-                found = [(tokens[len(ahead)], None)]
         elif (logits := model.logits(ids, ahead)) is not None:
             try:
                 found = [self._sampler.draft(logits, ahead)]
             except MeshmoeError:  # A damaged drafter must not fail the request.
-                lengths.checked(source, 1, 0)
+                lengths.checked(source, hit=False)
         lengths.guessed(len(found), perf_counter() - began_s, source)
         return [Draft(token, source, chance, lengths.acceptance(source, chance)) for token, chance in found]
-
-
-def _drafts_runs(model: DraftSequence) -> bool:
-    return getattr(model, "drafts_runs", False)  # A class may implement the protocol without inheriting its defaults.

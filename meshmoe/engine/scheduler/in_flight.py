@@ -35,14 +35,12 @@ class StepsInFlight:
         state: Its state.
         count: The number of steps.
         error: The first error of a step that was not stale.
-        drafts: The draft tokens that its decode step verifies, and the source of the first one.
     """
 
     def __init__(self) -> None:
         self.state = Flight.SETTLED
         self.count = 0
         self.error: Exception | None = None
-        self.drafts: tuple[list[int], int] = [], 0
 
     @property
     def is_interrupted(self) -> bool:

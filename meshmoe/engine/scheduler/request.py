@@ -77,7 +77,6 @@ class Request:
         isolated_until: Its prompt chunks share no step up to this token, because a shared step has failed there.
         whole_images: The ranges of image rows with bidirectional attention. Each must be prefilled in a single step.
         drafter: Proposes its draft tokens.
-        mtp: Its state in the multi-token prediction layer. None if that layer is not used.
     """
 
     def __init__(
@@ -132,7 +131,8 @@ class Request:
 
     def _open_inputs(self) -> None:
         self.drafter = Drafter(self._backend, self._mode, self.emitter.sampler, has_images=bool(self._asked.images))
-        self.mtp = self.drafter.mtp
+        self._drafts: list[int] = []
+        """The draft tokens that its decode step verifies."""
         self._image_rows = {
             place: row
             for one in self._asked.images
@@ -387,8 +387,8 @@ class Request:
         self._sent = True  # After a restart, all earlier tokens may have been cached.
         ids = self.emitter.ids
         if self._mode.length:
-            self.flight.drafts = self.drafter.draft(ids, lengths, beside, min(most, self._draft_room()))
-        return [Row(self.sequence, token, self.stats) for token in (ids[-1], *self.flight.drafts[0])]
+            self._drafts = self.drafter.draft(ids, lengths, beside, min(most, self._draft_room()))
+        return [Row(self.sequence, token, self.stats) for token in (ids[-1], *self._drafts)]
 
     def _draft_room(self) -> int:
         """Return how many unverified tokens may follow the last one."""
@@ -443,7 +443,7 @@ class Request:
             hidden: ``[n, H]``, their final hidden states, or None.
         """
         emitter = self.emitter
-        drafts = self.flight.drafts[0]
+        drafts = self._drafts
         events: list[GenerationEvent] = []
         count = 0
         # Each token is emitted before the next is sampled, so a response ends exactly where it would without drafts.
@@ -473,7 +473,7 @@ class Request:
 
     def _note_hidden(self, hidden: Tensor) -> None:
         """Pass the final hidden states of the newest rows to the multi-token prediction layer."""
-        if self.mtp is not None and len(hidden):
+        if len(hidden):
             self.drafter.note(self.sequence, self.sequence.length - len(hidden), hidden, self.emitter.ids)
 
     def _write(self, choices: list[Choice]) -> list[GenerationEvent]:

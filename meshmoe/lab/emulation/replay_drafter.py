@@ -114,5 +114,5 @@ def _with_replay(model: LoadedModel, *_: object) -> LoadedModel:
 
 if __name__ == "__main__":
     vars(trunk)["with_draft_model"] = _with_replay
-    cast(Any, PromptLookup).draft = lambda *_: ([], 0)
+    cast(Any, PromptLookup).draft = lambda *_: None
     runpy.run_module("meshmoe.cli.main", run_name="__main__")

@@ -102,7 +102,7 @@ def measure(job, engine):
             took.setdefault(f"head {count}", []).append(perf_counter() - began)
         guesser.note(guesser._end, outcome)  # as after a guess that was right
         began = perf_counter()
-        guesser.guess([5] * (guesser._end + 1), greedy.guess, 1)
+        greedy.draft(guesser.logits([5] * (guesser._end + 1), []), [])
         took.setdefault("guess", []).append(perf_counter() - began)
     batch.close()
     return {what: 1e3 * median(seconds[2:]) for what, seconds in took.items()}

@@ -28,7 +28,6 @@ from meshmoe.engine.sampling.sampler import (
     apply_frequency_penalties,
     apply_repetition_penalty,
     check_params,
-    distribution,
 )
 from meshmoe.native.library import ThreadPool
 from tests.variants import slow_except
@@ -38,6 +37,23 @@ rows = st.lists(st.integers(-4000, 4000), min_size=2, max_size=600, unique=True)
     lambda values: torch.tensor(values, dtype=torch.float32) / 256
 )
 examples = settings(max_examples=150, deadline=None)
+
+
+def distribution(scores, params):
+    """The token ids that temperature, top-k, top-p and min-p leave, and their probabilities, stated plainly."""
+    # Relative to the best, so that a tiny temperature cannot overflow.
+    scores = (scores - scores.max()) / params.temperature
+    ids = torch.arange(len(scores))
+    if 0 < params.top_k < len(scores):
+        threshold = torch.topk(scores, params.top_k).values[-1]
+        ids = torch.nonzero(scores >= threshold).squeeze(1)
+    if params.top_p < 1.0:
+        best = torch.sort(torch.softmax(scores[ids], dim=0), descending=True, stable=True)
+        ids = ids[best.indices[: int(torch.searchsorted(best.values.double().cumsum(0), params.top_p)) + 1]]
+    if params.min_p > 0.0:
+        probs = torch.softmax(scores[ids], dim=0)
+        ids = ids[probs >= params.min_p * probs.max()]
+    return ids, torch.softmax(scores[ids].to(torch.float64), dim=0)
 
 
 @examples
@@ -53,7 +69,8 @@ examples = settings(max_examples=150, deadline=None)
 def test_what_is_left_is_what_transformers_leaves(logits, temperature, top_k, top_p, min_p, penalty, data):
     seen = data.draw(st.lists(st.integers(0, len(logits) - 1), max_size=20))
     params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, repetition_penalty=penalty)
-    scores = apply_repetition_penalty(logits, list(dict.fromkeys(seen)), penalty)
+    scores = logits.clone()
+    apply_repetition_penalty(scores.numpy(), list(dict.fromkeys(seen)), penalty)
     processors = LogitsProcessorList()
     if penalty != 1.0:
         processors.append(RepetitionPenaltyLogitsProcessor(penalty))
@@ -282,7 +299,8 @@ def test_penalties_for_the_last_tokens_only():
 def test_frequency_and_presence_penalty_by_their_definition():
     """OpenAI: mu[j] - c[j] * alpha_frequency - float(c[j] > 0) * alpha_presence, with c of the text written so far."""
     params = SamplingParams(frequency_penalty=0.75, presence_penalty=0.5)
-    scores = apply_frequency_penalties(torch.tensor([1.0, 2.0, 3.0]), {0: 3, 2: 1}, params)
+    scores = torch.tensor([1.0, 2.0, 3.0])
+    apply_frequency_penalties(scores.numpy(), {0: 3, 2: 1}, params)
     assert scores.tolist() == [1.0 - 3 * 0.75 - 0.5, 2.0, 3.0 - 0.75 - 0.5]
     logits = torch.tensor([4.0, 3.9, 3.0, -1.0])
     # 4.0 | 3.9 | 2.75 3.0 | ... the prompt's tokens are not counted.

@@ -59,7 +59,7 @@ def speedup(clock, drafter, lengths, beside=0, tokens=1000):
     times = RouteTimes()
     lengths.step_times = times.decode_step_s
     while length < tokens:
-        found, _ = drafter.draft(TEXT[:length], lengths, beside, 16)
+        found = drafter.draft(TEXT[:length], lengths, beside, 16)
         rows = beside + 1 + len(found)
         times.add(StepTime(rows, STEP_S + rows * ROW_S))
         lengths.advance(STEP_S + rows * ROW_S)
@@ -90,9 +90,9 @@ def test_a_model_that_does_not_pay_costs_at_most_three_percent(clock, rate, toke
 def test_no_model_runs_while_many_requests_do(clock):
     model, lengths = Scripted(clock, chance(1.0)), DraftLengths()
     first, *others = (drafter_of(model, lengths=lengths) for _ in range(MODEL_REQUESTS_MAX + 1))
-    assert (first.draft(TEXT[:10], lengths, 0, 2), model.calls) == (([], 0), 0)
+    assert (first.draft(TEXT[:10], lengths, 0, 2), model.calls) == ([], 0)
     others[0].close()
-    assert first.draft(TEXT[:11], lengths, 0, 1) == (TEXT[11:12], DRAFT_MODEL)
+    assert first.draft(TEXT[:11], lengths, 0, 1) == TEXT[11:12]
 
 
 def test_a_model_is_tried_again_when_the_text_changes(clock):
@@ -109,4 +109,4 @@ def test_the_better_source_is_used(clock, better):
 def test_a_model_whose_logits_are_not_numbers_drafts_nothing(clock):
     model = Scripted(clock, chance(1.0))
     model.logits = lambda ids, ahead: torch.full((VOCABULARY,), torch.nan)
-    assert drafter_of(model).draft(TEXT[:10], DraftLengths(), 0, 4) == ([], 0)
+    assert drafter_of(model).draft(TEXT[:10], DraftLengths(), 0, 4) == []

@@ -47,7 +47,7 @@ def replayed_drafts(backend: Backend, tokens: Sequence[int], hits: str) -> Itera
         vars(sequence)["draft_run"] = replay
         return sequence
 
-    with patch.object(drafts, "sequence", scripted), patch.object(PromptLookup, "draft", lambda *_: ([], 0)):
+    with patch.object(drafts, "sequence", scripted), patch.object(PromptLookup, "draft", lambda *_: None):
         yield
 
 

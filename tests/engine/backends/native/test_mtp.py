@@ -219,16 +219,15 @@ def test_no_text_depends_on_it(directory, mode):
 
 def test_whether_it_pays_is_measured():
     lengths = DraftLengths()
-    assert lengths.promise(MTP, 0, 4)[1] > 0, "it is tried"
+    assert lengths.promise(MTP, 0, 4) > 1, "it is tried"
     lengths.step_times = lambda: (0.070, 0.030)
     for _ in range(40):
-        lengths.guessed(1, 0.010)
-        lengths.checked(MTP, 1, 1)
-    gain, length = lengths.promise(MTP, 0, 4)
-    assert gain > 1.3 and length >= 1
+        lengths.guessed(1, 0.010, MTP)
+        lengths.checked(MTP, hit=True)
+    assert lengths.promise(MTP, 0, 4) > 1.3
     for _ in range(40):
-        lengths.guessed(1, 0.090)
-    assert lengths.promise(MTP, 0, 4) == (1.0, 0), "guesses take too long"
+        lengths.guessed(1, 0.090, MTP)
+    assert lengths.promise(MTP, 0, 4) == 1, "guesses take too long"
     assert AUTO.kind == "auto"
 
 
