@@ -46,11 +46,6 @@ class RouteHealth:
         self._routes: dict[Route, float] = {}
         """When each route has last failed."""
 
-    @property
-    def is_clean(self) -> bool:
-        """Whether there is no recent failure, so that `avoided` is empty at any time."""
-        return not self._nodes and not self._routes
-
     def node_failed(self, node: NodeId, now_s: float) -> None:
         """Record that a node has not computed its layers. Calls that were under way together count once."""
         with self._lock:

@@ -34,7 +34,6 @@ from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice
 from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, TokenEmitter
-from meshmoe.engine.scheduler.in_flight import Flight, StepsInFlight
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
 
@@ -66,8 +65,9 @@ class Request:
         computed: The most tokens that its KV cache has held.
         resumed_tokens: The length of the cached prefix from which it last started.
         running: Whether it has been admitted to the KV cache; see `meshmoe.engine.scheduler.block_account`.
-        flight: Its steps in flight. While there are any, nothing else may touch the sequence, except that the next
-            prompt chunk may follow one that waits for peers.
+        steps_in_flight: The number of its steps that have begun and not ended. While there are any, nothing else may
+            touch the sequence, except that the next prompt chunk may follow one that waits for peers.
+        step_error: The first error of those steps. It is handled once all of them have ended.
         step_number: The serial number of its latest step.
         is_streaming: Whether its response has had a decode step without being held for other prompts.
         cancelled: Whether the client has cancelled it.
@@ -96,7 +96,8 @@ class Request:
         self.emitter = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
         self.arrived_s = perf_counter()
         self.running = False
-        self.flight = StepsInFlight()
+        self.steps_in_flight = 0
+        self.step_error: Exception | None = None
         self.step_number = 0
         self.is_streaming = False
         self.cancelled = False
@@ -146,7 +147,6 @@ class Request:
     def reopen(self) -> None:
         """Prepare it to be served again after an `ImagesNeededError`. Call it on the trio thread."""
         self.done = trio.Event()
-        self.flight = StepsInFlight()
         self.transfer = TransferState()
         self.route = RouteChoice()
         self._open_inputs()
@@ -156,7 +156,7 @@ class Request:
     @property
     def busy(self) -> bool:
         """Whether a step with this request is in flight."""
-        return self.flight.count > 0
+        return self.steps_in_flight > 0
 
     @property
     def pending(self) -> int:
@@ -201,17 +201,18 @@ class Request:
         A chunk that waits to be retried is not under way, so its tokens would be scheduled twice.
         """
         is_under_way = self.sequence.last is not None
-        return bool(self.pipelines) and is_under_way and self.pending > 0 and not self._interrupted
+        may_go_on = not self.is_interrupted and self.transfer.phase is not Phase.MOVING
+        return bool(self.pipelines) and is_under_way and self.pending > 0 and may_go_on
 
     @property
-    def _interrupted(self) -> bool:
-        has_ended = self.cancelled or self.failure is not None
-        return self.flight.is_interrupted or has_ended or self.transfer.phase is Phase.MOVING
+    def is_interrupted(self) -> bool:
+        """Whether it has no use for further steps, because it is cancelled, or it or one of its steps has failed."""
+        return self.cancelled or self.failure is not None or self.step_error is not None
 
     @property
     def has_event_capacity(self) -> bool:
         """Whether the event queue has space for another token's events, and for the progress of chunks in flight."""
-        return self.events.room >= EVENTS_A_TOKEN_MAX + self.flight.count
+        return self.events.room >= EVENTS_A_TOKEN_MAX + self.steps_in_flight
 
     @property
     def multi_step_max(self) -> int:
@@ -396,13 +397,6 @@ class Request:
         if self._switch is not None and not self.sequence.long:
             room = min(room, self._switch - len(self.emitter.ids))  # Past the switch, other RoPE frequencies apply.
         return room
-
-    def settle(self) -> Exception | None:
-        """Once no step is in flight, roll back what abandoned ones have left, and return a step's error, if any."""
-        flight = self.flight
-        if flight.state is Flight.STALE:
-            self.sequence.truncate(min(self.sequence.length, len(self.emitter.ids) - 1))
-        return flight.settle()
 
     # -- the output of a step ----------------------------------------------------------------------------------------
 

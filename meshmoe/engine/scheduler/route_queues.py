@@ -32,7 +32,6 @@ _RECORDS_KEPT = 5
 _CUT_STEPS = 6
 """The cut is reviewed after so many decode steps. A change costs least at the start of a KV block."""
 
-_NOTHING = Avoided()
 _IDLE = Loads()
 
 
@@ -215,8 +214,7 @@ class RouteQueues:
         return backend.blocks.budget_bytes, backend.followers(()), backend.peer_groups
 
     def _avoided_now(self) -> Avoided:
-        health = self._backend.health
-        return _NOTHING if health.is_clean else health.avoided(perf_counter())
+        return self._backend.health.avoided(perf_counter())
 
     def _take_news(self) -> None:
         table = self._backend.routes

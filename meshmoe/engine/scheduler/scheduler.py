@@ -46,7 +46,6 @@ from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.scheduler.block_account import BlockAccount, draft_room
 from meshmoe.engine.scheduler.emitter import EventQueue
-from meshmoe.engine.scheduler.in_flight import Flight
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteRecord
@@ -199,7 +198,7 @@ class Scheduler:
                     self._multi_step(batch, output)
                 else:
                     self._postprocess(output)
-            if step.requests[0].flight.state is Flight.STALE:
+            if step.requests[0].failure is not None:  # Its later chunks are of no use.
                 self._abandon_steps(None)
         return True
 
@@ -241,7 +240,7 @@ class Scheduler:
             except BatchAbandonedError:
                 return
             except Exception as error:
-                request.flight.fail(error)
+                request.step_error = request.step_error or error
             else:
                 yield part
 
@@ -320,7 +319,6 @@ class Scheduler:
                 found = write(request, at)
             except Exception as error:  # Only this request fails; the forward pass itself succeeded.
                 request.failure = error
-                request.flight.discard()
                 continue
             if request.emitter.finished:  # A stop string ended it before the token that could not be sampled.
                 request.failure = None
@@ -381,7 +379,7 @@ class Scheduler:
         self._step_count += 1
         worker.step_number = self._step_count
         for request in step.requests:
-            request.flight.begin()
+            request.steps_in_flight += 1
             request.step_number = self._step_count
         try:
             yield
@@ -389,22 +387,20 @@ class Scheduler:
             pass
         except Exception as error:
             for request in step.requests:
-                request.flight.fail(error)
+                request.step_error = request.step_error or error
         finally:
             worker.step = None
             for request in step.requests:
-                request.flight.end()
+                request.steps_in_flight -= 1
         for request, length in zip(step.requests, lengths, strict=True):
-            if request.busy:
-                continue
-            if (why := request.settle()) is not None:
+            if request.step_error is not None and not request.busy and request.failure is None:
                 request.sequence.truncate(min(length, request.sequence.length))
-                self._fail(request, why)
+                self._fail(request, request.step_error)
         if len(self._requests) > len(step.requests):
             self.wake_workers()
 
     def _abandon_steps(self, _: None) -> None:
-        """Abandon steps whose requests are all cancelled. On another thread, this could hit a worker's next step."""
+        """Abandon the steps that no request has a use for. On another thread, this could hit a worker's next step."""
         for worker in self._steps.workers:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
@@ -412,6 +408,7 @@ class Scheduler:
                     self._compute.job_loop.reprioritize(worker.batch.peers.job, Priority.DECODE)
 
     def _fail(self, request: Request, error: Exception) -> None:
+        request.step_error = None
         if isinstance(error, PipelineError):
             _log.info("restoring a request's KV cache: %s", error)
             request.pipeline_failures += 1

@@ -119,6 +119,6 @@ def _described(request: Request) -> str:
     sequence = request.sequence
     return (
         f"{'running' if request.running else 'waiting'} with {sequence.length} of {len(request.emitter.ids)} tokens in "
-        f"{len(sequence.blocks)} blocks, {request.flight.count} steps {request.flight.state.name}, "
+        f"{len(sequence.blocks)} blocks, {request.steps_in_flight} steps in flight, "
         f"KV transfer {request.transfer.phase.name}"
     )

@@ -34,7 +34,7 @@ class ScheduledStep:
     @property
     def abandoned(self) -> bool:
         """Whether all of the step's requests are cancelled, or have no use for it after an error."""
-        return all(request.cancelled or request.flight.is_interrupted for request in self.requests)
+        return all(request.is_interrupted for request in self.requests)
 
 
 class LargeStep(ScheduledStep):

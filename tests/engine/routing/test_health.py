@@ -20,4 +20,4 @@ def test_a_route_is_avoided_for_a_minute_and_then_forgotten():
     route = ((LayerRange("b", 0, 4),),)
     health.route_failed(route, 0.0)
     assert health.avoided(59.0).routes == {route}
-    assert health.avoided(60.0) == Avoided() and health.is_clean
+    assert health.avoided(60.0) == Avoided()

@@ -248,7 +248,7 @@ def test_a_node_that_has_failed_once_is_used_again(run):
             nursery.start_soon(burst, 10)
             await trio.sleep(0.3)
             mesh.network.cut("n0", "n1", 1.0)
-        assert not engine.backend.health.is_clean
+        assert engine.backend.health._nodes or engine.backend.health._routes
         await trio.sleep(70)
         return await burst(20) / before_s
 
