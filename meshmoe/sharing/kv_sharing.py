@@ -134,7 +134,7 @@ class KvSharing:
             rejected=counts["rejected"],
             contexts=[_context_status(one) for one in self.exchange.protections if one.tokens],
             used_bytes=max(0, blocks.used_bytes),  # A block that two lent sequences share is subtracted twice.
-            lent_bytes=sum(pool.lent * pool.block_bytes for pool in pools),
+            lent_bytes=sum(pool.lent_bytes for pool in pools),
         )
 
 

@@ -42,8 +42,8 @@ from meshmoe.engine.kvcache.layout import (
 )
 from meshmoe.engine.kvcache.memory import HostMemory, Memory
 from meshmoe.engine.kvcache.pages import Table
-from meshmoe.engine.kvcache.pool import BlockPool
-from meshmoe.engine.kvcache.state import STATES_MAX, NoBlocksError, State
+from meshmoe.engine.kvcache.pool import BlockPool, NoBlocksError
+from meshmoe.engine.kvcache.state import State
 from meshmoe.engine.runtime.job import Wakeup
 
 __all__ = [
@@ -52,7 +52,6 @@ __all__ = [
     "LASTING_TOKENS",
     "ROWS_MAX",
     "SNAPSHOT_TOKENS",
-    "STATES_MAX",
     "BlockPool",
     "HostMemory",
     "KvSequence",
@@ -62,7 +61,6 @@ __all__ = [
     "Replica",
     "Row",
     "State",
-    "Table",
 ]
 
 GPU_ROWS_MAX = 4096
@@ -140,9 +138,7 @@ class KvSequence:
         self._lent_bytes = 0
         self._lent_state_bytes = 0
         self._set_tables(np.zeros((max(1, pool.page_store.tables), 8), np.int64))
-        self.state = pool.new_state()
-        if self.state is not None:
-            self.state.layers = layers
+        self.state = None if pool.states is None else State(pool.states, layers)
 
     def set_positions(self, first: int, positions: NDArray[np.int32]) -> None:
         """Set RoPE positions that differ from the rows' indices in the sequence, as they do for images (M-RoPE).

@@ -33,13 +33,16 @@ from meshmoe.engine.kvcache.eviction import LEASE_LENGTHS, Evictable, EvictionOr
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout, Pages, Prefix, layers_in
 from meshmoe.engine.kvcache.memory import HostMemory, Memory
 from meshmoe.engine.kvcache.pages import PageStore, Region
-from meshmoe.engine.kvcache.state import NoBlocksError, State
 
 _RECENT_MAX = 32
 """The number of long sequences that a pool remembers, so that a leaving node can hand them over."""
 
 type Devices = Callable[[int, int], Memory] | Sequence[Region]
 """Where a pool's memory is: a function that allocates so many pieces of a size, or one for each device's layers."""
+
+
+class NoBlocksError(Exception):
+    """All blocks are in use."""
 
 
 class _BlockArchive(Protocol):
@@ -198,15 +201,6 @@ class BlockPool:
         """`available_bytes` in blocks with all layers."""
         return self.available_bytes // self.block_bytes
 
-    @property
-    def lent(self) -> int:
-        """`lent_bytes` in blocks with all layers, rounded up."""
-        return -(-self.lent_bytes // self.block_bytes)
-
-    @lent.setter
-    def lent(self, blocks: int) -> None:
-        self.lent_bytes = blocks * self.block_bytes
-
     def cost_bytes(self, layers: int) -> int:
         """Return how much of the budget a block with these layers takes."""
         return self.page_store.cost_bytes(layers)
@@ -228,10 +222,6 @@ class BlockPool:
 
     # -- contents ----------------------------------------------------------------------------------------------------
 
-    def new_state(self) -> State | None:
-        """Make the recurrent state of a new sequence; None for models without recurrent layers."""
-        return None if self.states is None else State(self.states)
-
     def address(self, block: int) -> int:
         """Return the address of a block, or if it has a page for each layer, of the list of their addresses."""
         entries = self.page_store.entries(block)
@@ -244,7 +234,7 @@ class BlockPool:
         return parts[0] if len(parts) == 1 else torch.cat([torch.empty(0, dtype=torch.uint8), *parts])
 
     def fill(self, block: int, content: torch.Tensor, layers: int = ALL_LAYERS) -> None:
-        """Write the result of `read` or `content` into a block."""
+        """Write the result of `read` into a block."""
         begin = 0
         spans = self.page_store.spans(block, layers & self._blocks[block].allocated, self.layout)
         for memory, place, size_bytes in spans:
@@ -263,22 +253,13 @@ class BlockPool:
             else:  # On a GPU, this takes fewer calls.
                 memory.copy(place, source, size_bytes)
 
-    def content(self, digest: bytes, layers: int = ALL_LAYERS) -> torch.Tensor | None:
-        """Return a uint8 copy of some layers of a published block, concatenated. None if it lacks any of them."""
-        return self.read(self._published[digest], layers) if self.knows(digest, layers) else None
-
     def pages(self, digest: bytes, layers: int) -> Pages:
         """Return a copy of those of the layers that the block published under ``digest`` holds."""
-        layers &= self.held(digest)
-        content = self.content(digest, layers)
-        found: Pages = {}
-        begin = 0
-        if content is not None:
-            data = content.numpy().data
-            for layer in layers_in(layers):
-                found[layer] = data[begin : begin + self.layout.page_bytes(layer)]
-                begin += len(found[layer])
-        return found
+        if not (layers := layers & self.held(digest)):
+            return {}
+        spans = self.page_store.spans(self._published[digest], layers, self.layout)
+        copies = (memory.get(place, size_bytes).numpy().data for memory, place, size_bytes in spans)
+        return dict(zip(layers_in(layers), copies, strict=True))
 
     def store(self, digest: bytes, pages: Pages, spared: Collection[bytes], *, received: bool) -> bool:
         """Publish pages that were not computed just now. Returns False if there is no room for them.
@@ -367,10 +348,6 @@ class BlockPool:
         self._blocks[block].window_users.remove(layers & self.layout.windows.layers)
         self._update(block)
         self.on_release()
-
-    def lend(self, blocks: int) -> None:
-        """Call `lend_bytes` for a number of blocks with all layers."""
-        self.lend_bytes(blocks * self.block_bytes)
 
     def lend_bytes(self, size_bytes: int) -> None:
         """Count more bytes as lent, or fewer if the number is negative."""

@@ -16,11 +16,9 @@ recomputed from a snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
-from torch import Tensor
-
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LASTING_TOKENS, SNAPSHOT_TOKENS, BlockLayout
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LASTING_TOKENS, SNAPSHOT_TOKENS
+from meshmoe.engine.kvcache.pool import BlockPool, NoBlocksError
 from meshmoe.native.library import TAKEN_BACK
 
 STATES_MAX = 64
@@ -36,10 +34,6 @@ _STATES_SHARE_MIN = 1 / 8
 """Beyond `STATES_ENOUGH`, there is one state for so many tokens, or as many as fit in this share of the budget."""
 
 
-class NoBlocksError(Exception):
-    """All blocks are in use."""
-
-
 def split_budget(budget_bytes: int, block_bytes: int, state_bytes: int, context_bytes: int = 0) -> tuple[int, int]:
     """Divide a KV cache between blocks and recurrent states, and return the bytes of each.
 
@@ -52,67 +46,6 @@ def split_budget(budget_bytes: int, block_bytes: int, state_bytes: int, context_
     least_bytes = max(budget_bytes // 2, context_bytes)
     states_bytes = state_bytes * max(2, min(STATES_MAX, useful, (budget_bytes - least_bytes) // state_bytes))
     return max(least_bytes, budget_bytes - states_bytes), states_bytes
-
-
-class StatePool(Protocol):
-    """The part of `meshmoe.engine.kvcache.pool.BlockPool` that a state uses."""
-
-    capacity: int
-    budget_bytes: int
-    layout: BlockLayout
-
-    @property
-    def available(self) -> int:
-        """The number of blocks with all layers that can be allocated."""
-
-    @property
-    def available_bytes(self) -> int:
-        """The part of the budget that can be allocated."""
-
-    def cost_bytes(self, layers: int) -> int:
-        """Return how much of the budget a block with these layers takes."""
-
-    def take(self, layers: int = ALL_LAYERS) -> int:
-        """Allocate a block."""
-
-    def give(self, block: int, layers: int = ALL_LAYERS) -> None:
-        """Release a block."""
-
-    def address(self, block: int) -> int:
-        """Return a block's address."""
-
-    def clear(self, block: int, layers: int) -> None:
-        """Zero some layers of a block."""
-
-    def read(self, block: int, layers: int) -> Tensor:
-        """Return the bytes of some layers of a block."""
-
-    def fill(self, block: int, content: Tensor, layers: int) -> None:
-        """Overwrite some layers of a block."""
-
-    def copy(self, block: int, layers: int) -> int:
-        """Allocate a copy of a block."""
-
-    def knows(self, digest: bytes, layers: int) -> bool:
-        """Return whether a block is published."""
-
-    def share(self, digest: bytes, layers: int) -> int | None:
-        """Take a reference to a published block."""
-
-    def publish(self, block: int, digest: bytes, layers: int) -> None:
-        """Publish a block."""
-
-    def withdraw(self, digest: bytes) -> None:
-        """Free a published block."""
-
-    def add_to_turn(self, digest: bytes, turn: list[bytes]) -> None:
-        """Record that a snapshot belongs to a request's list of snapshots."""
-
-    def turn_of(self, digest: bytes) -> list[bytes]:
-        """Return the list that a snapshot belongs to."""
-
-    def supersede(self, digest: bytes) -> None:
-        """Have a published block evicted first."""
 
 
 class _Snapshot:
@@ -136,14 +69,14 @@ class State:
     """The state of a sequence's recurrent layers, and its snapshots.
 
     Attributes:
-        address: The `StatePool.address` of the state, or 0 until it is allocated.
+        address: The `BlockPool.address` of the state, or 0 until it is allocated.
         firm: The smallest length that the state can be rolled back to.
         layers: The layers that this node computes for the sequence.
     """
 
-    def __init__(self, pool: StatePool) -> None:
+    def __init__(self, pool: BlockPool, layers: int = ALL_LAYERS) -> None:
         self.address = self.firm = 0
-        self.layers = ALL_LAYERS
+        self.layers = layers
         self._pool = pool
         self._block: int | None = None
         self._snapshots: list[_Snapshot] = []

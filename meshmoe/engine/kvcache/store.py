@@ -26,10 +26,15 @@ class Holdings(NamedTuple):
 
 
 class Layers(NamedTuple):
-    """The layers of a sequence that have pages in its KV blocks, and those that have a recurrent state."""
+    """The layers of a sequence that have pages in its KV blocks, and those that have a recurrent state.
+
+    Its blocks are counted from ``first``, a number of blocks from which it can resume with these sliding ``windows``.
+    """
 
     blocks: int
     states: int
+    windows: Windows = Windows()
+    first: int = 0
 
     def reach(self, holdings: Collection[Holdings]) -> int:
         """Return the length in blocks of the longest prefix that these holdings together can resume from."""
@@ -39,23 +44,10 @@ class Layers(NamedTuple):
 
     def resumable(self, held: Sequence[int]) -> Iterator[int]:
         """See `Windows.resumable`."""
-        return Windows().resumable(self.blocks, held)
-
-    def needed(self, count: int) -> list[int]:
-        """Return the layers that a prefix of so many blocks needs in each."""
-        return [self.blocks] * count
-
-
-class _WindowedLayers(Layers):
-    """The `Layers` of a model with sliding windows, whose blocks are counted from a resumable one."""
-
-    windows: Windows
-    first: int
-
-    def resumable(self, held: Sequence[int]) -> Iterator[int]:
         return self.windows.resumable(self.blocks, held, self.first)
 
     def needed(self, count: int) -> list[int]:
+        """Return the layers that a prefix of so many blocks needs in each."""
         behind = max(0, self.windows.first_needed((self.first + count) * BLOCK_TOKENS) - self.first)
         return [self.blocks & ~self.windows.layers] * behind + [self.blocks] * (count - behind)
 
@@ -83,10 +75,8 @@ class KvStore:
 
     def layers(self, mask: int, first: int = 0) -> Layers:
         """Split the layers that a node computes by what it stores for them. It can resume from ``first`` blocks."""
-        layers = _WindowedLayers(mask & self._blocks.layout.present, mask & self.layout(state=True).present)
-        layers.windows = self._blocks.layout.windows
-        layers.first = first
-        return layers
+        layout = self._blocks.layout
+        return Layers(mask & layout.present, mask & self.layout(state=True).present, layout.windows, first)
 
     def held(self, name: bytes, *, state: bool) -> int:
         """Return the layers of a block that are in memory or on disk. Safe on any thread, and only a hint."""

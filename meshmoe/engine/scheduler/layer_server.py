@@ -57,7 +57,7 @@ class LayerServer:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self.sequences = RemoteSequences(backend.blocks, backend.relay)
+        self.sequences = RemoteSequences(backend)
         self._steps: dict[int, PeerStep] = {}
         """The queued steps, oldest first, by `id`. Comparing a step with its retry would compare their tensors."""
         self._busy: set[SequenceKey] = set()

@@ -13,8 +13,8 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import SequenceRows
-from meshmoe.engine.backends.base import StepRelay
-from meshmoe.engine.kvcache.blocks import BlockPool, KvSequence
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.kvcache.blocks import KvSequence
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, layer_mask
 from meshmoe.engine.remote_interface import PipelineError
 
@@ -50,16 +50,16 @@ class RemoteSequences:
         busy: The sequences that are checked out.
     """
 
-    def __init__(self, pool: BlockPool, relay: StepRelay | None = None) -> None:
-        self._pool = pool
-        self._relay = relay
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._relay = backend.relay
         self._idle: OrderedDict[SequenceKey, KvSequence] = OrderedDict()
         """The sequences that are between two steps, least recently used first."""
         self._idle_since_s: dict[SequenceKey, float] = {}
         self.busy = set[SequenceKey]()
         self._released: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """The home node and the name of the latest sequences that have been released."""
-        for own in (pool, pool.states):
+        for own in (backend.blocks, backend.blocks.states):
             if own is not None:
                 own.reclaim = self.reclaim
 
@@ -74,7 +74,7 @@ class RemoteSequences:
         """
         is_new = key not in self._idle
         if is_new:
-            sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
+            sequence = self._backend.sequence(rows.long, layers=layer_mask(key.begin, key.end))
             sequence.origin = key.home, key.name
         elif call < self._idle[key].call:  # It was given up, and would overwrite what later calls have written.
             raise PipelineError("a later step of this sequence has been computed")

@@ -35,8 +35,8 @@ def test_no_stale_byte_is_published(family, tmp_path):
             bench.read(sequence, IDS[sequence.length :][:count], decode=False, logits=False)
         sequence.publish(digests := digests_of(IDS[:260]))
         names = [block_name(False, digest) for digest in digests]
-        found.append([pool.content(name) for pool in pools for name in (names if pool is pools[0] else names[-1:])])
-    assert all(torch.equal(*pair) for pair in zip(*found, strict=True))
+        found.append([pool.pages(name, -1) for pool in pools for name in (names if pool is pools[0] else names[-1:])])
+    assert all(found[0]) and found[0] == found[1]
 
 
 def small_pool(blocks):
@@ -75,7 +75,7 @@ def test_a_copy_takes_no_block_from_a_running_request_or_from_its_own_prefix():
     pool, pages = small_pool(3), {0: memoryview(b"abcd")}
     pool.take()
     pool.take()
-    pool.lent, pool.reclaim = 1, lambda: pytest.fail("a peer's request was evicted")
+    pool.lent_bytes, pool.reclaim = pool.block_bytes, lambda: pytest.fail("a peer's request was evicted")
     assert pool.store(b"x", pages, {b"x", b"y"}, received=True)
     assert not pool.store(b"y", pages, {b"x", b"y"}, received=True)
     assert pool.fits([b"x", b"y"], beside_lent=False) and not pool.fits([b"x", b"y"], beside_lent=True)

@@ -131,7 +131,7 @@ def plain(request, tmp_path_factory):
 def check_blocks(blocks, plain_blocks):
     """Compare a node's prefix cache with that of a plain run, and return the number of its blocks."""
     for name in blocks._published:
-        assert torch.equal(blocks.content(name, blocks.held(name)), plain_blocks.content(name, blocks.held(name)))
+        assert blocks.pages(name, blocks.held(name)) == plain_blocks.pages(name, blocks.held(name))
     return len(blocks._published)
 
 

@@ -27,7 +27,8 @@ from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.transformers.experts import Answers, aligned, compute_layer, current_runner
 from meshmoe.engine.backends.transformers.model import TransformersModel, new_cache
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, KvSequence, Row, State
-from meshmoe.engine.remote_interface import PipelineError, RemoteExperts
+from meshmoe.engine.kvcache.layout import ALL_LAYERS
+from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import OFF
 from meshmoe.model.architecture import ExpertsModule
@@ -52,7 +53,8 @@ class TransformersBackend(Backend):
         kv_bytes: int,
         threads: ThreadPool,
     ) -> None:
-        blocks = _Caches(max(_BLOCK_BYTES_MIN, BLOCK_TOKENS * model.cache.token_bytes), kv_bytes)
+        # The pool only accounts for memory. Its blocks are empty, and each sequence's real cache is its `State`.
+        blocks = BlockPool(max(_BLOCK_BYTES_MIN, BLOCK_TOKENS * model.cache.token_bytes), kv_bytes)
         super().__init__(model, blocks, remote, threads, OFF)
         self.model = model
         self.config = config
@@ -62,6 +64,12 @@ class TransformersBackend(Backend):
     def batch(self, job: Job) -> Batch:
         """See `Backend.batch`."""
         return TransformersBatch(self, job)
+
+    def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = (), layers: int = ALL_LAYERS) -> KvSequence:
+        """See `Backend.sequence`."""
+        sequence = super().sequence(long, pipelines, layers)
+        sequence.state = _Cache(self.blocks)
+        return sequence
 
     def chunk(self, begin: int, prompt: int, length: int) -> int | None:
         """See `Backend.chunk`."""
@@ -73,14 +81,6 @@ class TransformersBackend(Backend):
         threads = self.threads.address
         held = zip(experts, rows, strict=True)
         return torch.cat([expert.compute(module, hidden[list(own)], threads) for expert, own in held])
-
-
-class _Caches(BlockPool):
-    """A pool that only accounts for memory. Its blocks are empty, and each sequence's real cache is its `State`."""
-
-    def new_state(self) -> State:
-        """See `BlockPool`."""
-        return _Cache(self)
 
 
 class _Cache(State):

@@ -26,7 +26,7 @@ from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import Engine, open_engine
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, NoBlocksError
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError
 from meshmoe.engine.kvcache.store import KvStore
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
@@ -259,7 +259,8 @@ class Node:
             return
         for request in audit.running_requests(self.engine):
             theirs = request.sequence
-            with closing(KvSequence(pool, theirs.long, theirs.layers)) as sequence, suppress(NoBlocksError):
+            sequence = self.engine.backend.sequence(theirs.long, layers=theirs.layers)
+            with closing(sequence), suppress(NoBlocksError):
                 if sequence.share(theirs.digests[: theirs.published]):
                     sequence.truncate(sequence.length - BLOCK_TOKENS // 2)
                     sequence.reserve(1)

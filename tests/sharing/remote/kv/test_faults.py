@@ -89,12 +89,12 @@ def test_a_paused_request_keeps_its_blocks_from_copies_until_its_home_node_is_go
         run_pipelines(a, ((LayerRange("b", 1, 3),),))
         a.worker.kv.exchange.release = lambda *_: None  # To b, the request is paused from its last step on.
         await ask(a, SHORT)
-        await until(lambda: pool.lent)
+        await until(lambda: pool.lent_bytes)
         monkeypatch.setattr("meshmoe.engine.scheduler.layer_server.perf_counter", lambda: perf_counter() + 3600)
         pull, want = b.worker.kv.exchange._puller.pull, Want(Prefix(False, block_digests(prompt, [])), 0b111)
-        assert await pull(want) == "full" and pool.lent
+        assert await pull(want) == "full" and pool.lent_bytes
         await mesh.remove(a)
-        await until(lambda: not pool.lent)
+        await until(lambda: not pool.lent_bytes)
         assert await pull(want) == "" and b.worker.kv.exchange.cached_here(want.prefix) == 9
 
     run_mesh(tmp_path, model, case, "abc", b={"kv_cache_bytes": 12 * BLOCK_BYTES})
