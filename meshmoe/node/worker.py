@@ -299,9 +299,7 @@ async def create_worker(
     engine = opened.engine
     shares_layers = settings.spans and model.divisible
     server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
-    if model.modules is not None:
-        releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
-        engine.backend.remote_releases = releases
+    engine.backend.remote_releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
     custody = CustodyDriver(
         network, source, model, pool, file, node_run, conditions=opened.conditions, is_computing=engine.is_computing
     )

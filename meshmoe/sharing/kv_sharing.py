@@ -54,7 +54,7 @@ class KvSharing:
         )
         offers = mode in ("on", "offer")
         receives = mode in ("on", "receive")
-        self.exchange = KvExchange(self._link, engine.release_layers, offers=offers, receives=receives)
+        self.exchange = KvExchange(self._link, offers=offers, receives=receives)
         engine.backend.remote_cache = self.exchange
 
     async def run(self) -> None:

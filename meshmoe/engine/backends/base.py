@@ -105,7 +105,7 @@ class Backend(ABC):
         draft_lengths: The measurements that decide which tokens are drafted.
         draft_warning: Why it cannot use a draft source that the node has; empty if it can.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
-        remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
+        remote_releases: Frees sequences on peers. None without peers.
         routes: What route planning has found.
         cut: The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do.
         health: The record of failed routes. Any thread may add to it.

@@ -94,6 +94,3 @@ class RemoteCache(Protocol):
 
     async def protect(self, current: Callable[[], RoutedPrefix | None], done: trio.Event) -> None:
         """Keep a second copy of each layer of a growing context, until ``done`` is set and the copies are complete."""
-
-    def release(self, sequence: int, pipelines: Route) -> None:
-        """See `RemoteReleases.release`."""

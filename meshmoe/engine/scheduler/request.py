@@ -320,7 +320,7 @@ class Request:
         self._end_sequence()
 
     def _end_sequence(self) -> None:
-        peers = self._backend.remote_cache or self._backend.remote_releases
+        peers = self._backend.remote_releases
         if self._sent and peers is not None:
             peers.release(self.sequence.name, (*self.pipelines, tuple(self._followed)))
         self.running = False

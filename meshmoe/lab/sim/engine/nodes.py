@@ -273,9 +273,8 @@ class Node:
         self.kv_counts = link.counts
         if engine.model.native is not None:
             shares = self.machine.shares_kv
-            engine.backend.remote_cache = KvExchange(link, engine.release_layers, offers=shares, receives=shares)
-        else:
-            engine.backend.remote_releases = SequenceReleases(self._messenger, self.node, engine.release_layers)
+            engine.backend.remote_cache = KvExchange(link, offers=shares, receives=shares)
+        engine.backend.remote_releases = SequenceReleases(self._messenger, self.node, engine.release_layers)
         return link
 
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:

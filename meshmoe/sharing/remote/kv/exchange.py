@@ -31,12 +31,11 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, layers_in
-from meshmoe.engine.kvcache.remote import Route, RoutedPrefix, layers_by_node, local_layers
+from meshmoe.engine.kvcache.remote import RoutedPrefix, layers_by_node, local_layers
 from meshmoe.sharing.remote.kv.link import STALL_S, KvLink
 from meshmoe.sharing.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
 from meshmoe.sharing.remote.kv.pull import GRACE_S_MAX, Puller, Want, is_worth_copying
 from meshmoe.sharing.remote.kv.source import KvSource
-from meshmoe.sharing.remote.releases import SequenceReleases
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.kv_messages import KV_BLOCKS_MAX, KvProblem, KvPull, KvPulled
@@ -125,25 +124,16 @@ class KvExchange:
         protections: The long contexts of this node's requests whose standby copies are being made.
     """
 
-    def __init__(
-        self,
-        link: KvLink,
-        released: Callable[[NodeId, int], None],
-        *,
-        offers: bool = True,
-        receives: bool = True,
-    ) -> None:
+    def __init__(self, link: KvLink, *, offers: bool = True, receives: bool = True) -> None:
         """Register the message handlers.
 
         Args:
             link: The connection to peers.
-            released: Called with the home node and the id of a peer's sequence that has ended.
             offers: Whether other nodes may read this node's blocks.
             receives: Whether this node fetches blocks, for itself or for others.
         """
         self.link = link
         self._node = link.peers.node
-        self._releases = SequenceReleases(link.messenger, self._node, released)
         self._offers = offers
         self._receives = receives
         self._source = KvSource(link, offers=offers)
@@ -283,10 +273,6 @@ class KvExchange:
                 break
             count = min(count, *has.values())
         return 0
-
-    def release(self, sequence: int, pipelines: Route) -> None:
-        """See `RemoteCache.release`."""
-        self._releases.release(sequence, pipelines)
 
     # -- standby copies ----------------------------------------------------------------------------------------------
 

@@ -159,7 +159,7 @@ def test_a_release_does_not_wait_for_an_event_loop_that_the_next_step_bypasses(t
         await divide(a, b)
         await ask(a, LONG[:8])
         backend = a.worker.engine.backend
-        backend.remote_cache.release(7, backend.routes.usual)
+        backend.remote_releases.release(7, backend.routes.usual)
         assert arrived.wait(20)  # Both nodes have this event loop, which is blocked meanwhile.
 
     run_mesh(tmp_path, four_layers, case)
