@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
-from meshmoe.engine.backends.transformers.experts import aligned, compute_layer, group_by_expert
+from meshmoe.engine.backends.transformers.experts import aligned, combine, group_by_expert
 from meshmoe.lab.models.tiny import randomize, tiny_config
 from meshmoe.model.architecture import expert_form, find_experts_modules
 from meshmoe.model.experts import plain_matrices
@@ -42,7 +42,11 @@ def test_a_layer_computes_what_the_stock_one_does(family, dtype):
         hidden = torch.randn(tokens, 64, generator=generator).to(dtype)
         index = torch.stack([torch.randperm(choices, generator=generator)[:3] for _ in range(tokens)])
         weights = torch.rand(tokens, 3, generator=generator)
-        found = compute_layer(experts, hidden, index, weights, pool, None, pytest.fail)
+        groups = group_by_expert(index, weights)
+        outputs = {at: hidden[group.rows] for at, group in groups.items()}
+        for at in groups.keys() & range(experts.n_experts):
+            outputs[at] = pool.get(ExpertId(0, at)).compute(experts.module, outputs[at])
+        found = combine(experts.module, hidden, groups, outputs)
         expected = experts.module(hidden, index, weights)
         assert found.dtype == expected.dtype == dtype
         assert float((found - expected).norm() / expected.norm()) < (1e-5 if dtype == torch.float32 else 0.02), tokens
@@ -53,18 +57,15 @@ def test_groups_are_in_canonical_order():
     for tokens in (1, 2, 30):
         chosen = [rng.sample(range(9), 4) for _ in range(tokens)]
         weights = torch.rand(tokens, 4)
-        grouping = group_by_expert(torch.tensor(chosen), weights)
-        groups = grouping.groups
-        per_group = grouping.weights.squeeze(1).split([len(group.rows) for group in groups])
-        assert [group.expert for group in groups] == sorted({e for row in chosen for e in row})
-        for group, found in zip(groups, per_group, strict=True):
+        groups = group_by_expert(torch.tensor(chosen), weights)
+        assert list(groups) == sorted({e for row in chosen for e in row})
+        for expert, group in groups.items():
             rows = sorted(
-                (row for row in range(tokens) if group.expert in chosen[row]),
-                key=lambda row: (chosen[row].index(group.expert), row),
+                (row for row in range(tokens) if expert in chosen[row]),
+                key=lambda row: (chosen[row].index(expert), row),
             )
             assert group.rows.tolist() == rows
-            expected = [float(weights[row, chosen[row].index(group.expert)]) for row in rows]
-            assert found.tolist() == expected
+            assert group.weights.tolist() == [[float(weights[row, chosen[row].index(expert)])] for row in rows]
 
 
 def test_inputs_are_aligned():

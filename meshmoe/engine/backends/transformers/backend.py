@@ -21,10 +21,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.batch import Batch, Run
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
-from meshmoe.engine.backends.transformers.experts import Answers, aligned, compute_layer, current_runner
+from meshmoe.engine.backends.transformers.experts import aligned, combine, current_runner, group_by_expert
 from meshmoe.engine.backends.transformers.model import TransformersModel, new_cache
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, KvSequence, Row, State
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
@@ -175,19 +176,27 @@ class TransformersBatch(Batch):
         reading.in_job(self._yield_to_scheduler)
         layer = experts.layer
         place = reading.place
-        away = list[int]()
-
-        def ask(wanted: dict[int, list[int]]) -> Answers:
-            away.extend(wanted)
-            call = self.peers.ask(layer, aligned(hidden), wanted)
-            return Answers(partial(reading.in_job, partial(self.peers.outputs, call)), call.abandon)
-
-        found = compute_layer(experts, hidden, index, weights, self.engine.pool, reading.threads, ask)
+        groups = group_by_expert(index, weights)
+        held = {at: self.engine.pool.get(ExpertId(layer, at)) for at in groups}
+        away = {at: groups[at].rows.tolist() for at in groups if held[at] is None and at < experts.n_experts}
+        call = self.peers.ask(layer, aligned(hidden), away) if away else None
+        outputs = dict[int, Tensor]()
+        try:
+            for at, expert in held.items():
+                if at not in away:
+                    x = hidden.index_select(0, groups[at].rows)
+                    outputs[at] = x if expert is None else expert.compute(experts.module, x, reading.threads)
+        except BaseException:
+            if call is not None:
+                call.abandon()
+            raise
+        if call is not None:
+            outputs |= reading.in_job(partial(self.peers.outputs, call))
         chosen = index.reshape(place.stop - place.start, -1).numpy()
         chosen = np.where(chosen < experts.n_experts, chosen, -1)
         self._routed[layer, place, : chosen.shape[1]] = chosen
-        self._held[layer, place, : chosen.shape[1]] = (chosen >= 0) & ~np.isin(chosen, away)
-        return found
+        self._held[layer, place, : chosen.shape[1]] = (chosen >= 0) & ~np.isin(chosen, list(away))
+        return combine(experts.module, hidden, groups, outputs)
 
 
 class SequencePass:

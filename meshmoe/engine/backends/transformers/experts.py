@@ -62,58 +62,6 @@ current_runner: ContextVar[LayerRunner] = ContextVar("current_runner")
 """The runner of the current forward pass. Each greenlet has its own context, so requests do not mix."""
 
 
-class Answers(NamedTuple):
-    """A call to peers that is in flight. ``wait`` returns each expert's outputs, and ``abandon`` cancels the call."""
-
-    wait: Callable[[], dict[int, Tensor]]
-    abandon: Callable[[], None]
-
-
-def compute_layer(
-    experts: ExpertsModule,
-    hidden: Tensor,
-    index: Tensor,
-    weights: Tensor,
-    pool: ExpertPool,
-    threads: int | None,
-    ask: Callable[[dict[int, list[int]]], Answers],
-) -> Tensor:
-    """Implement `LayerRunner.run`. `ask` sends peers the rows of each expert that is not in the pool."""
-    grouping = group_by_expert(index, weights)
-    held = list[tuple[Group, Expert | None]]()
-    missing = dict[int, list[int]]()
-    for group in grouping.groups:
-        expert = pool.get(ExpertId(experts.layer, group.expert))
-        if expert is None and group.expert < experts.n_experts:
-            missing[group.expert] = group.rows.tolist()
-        else:
-            held.append((group, expert))
-    answers = ask(missing) if missing else None
-    outputs: dict[int, Tensor] = {}
-    try:
-        for group, expert in held:
-            x = _gather_rows(hidden, group.rows)
-            outputs[group.expert] = x if expert is None else expert.compute(experts.module, x, threads)
-    except BaseException:
-        if answers is not None:
-            answers.abandon()
-        raise
-    if answers is not None:
-        outputs |= answers.wait()
-    return _combine(hidden, grouping, outputs, _sum_dtype(experts.module, hidden, weights))
-
-
-def _sum_dtype(module: nn.Module, hidden: Tensor, weights: Tensor) -> torch.dtype:
-    """Return the dtype in which transformers sums the experts' outputs.
-
-    That is the hidden states' dtype, except in nemotron_h, which uses the router weights'. Slices of a dense block are
-    summed in float32, because they are parts of one product that is rounded only once.
-    """
-    if experts_kind(module) == "slices":
-        return torch.float32
-    return weights.dtype if type(module).__name__ == "NemotronHExperts" else hidden.dtype
-
-
 _IMPLEMENTATION = "meshmoe"
 
 
@@ -170,55 +118,31 @@ def _llama4_block(block: Any, hidden_states: Tensor) -> tuple[Tensor, Tensor]:
 ALL_EXPERTS_FUNCTIONS.register(_IMPLEMENTATION, _routed_experts)
 
 
-_ROW_0 = torch.zeros(1, dtype=torch.int64)
-
-
 class Group(NamedTuple):
-    """The rows of one expert in a layer call.
+    """The rows of one expert in a layer call, in canonical order.
 
     Attributes:
-        expert: Its index in the layer.
-        rows: ``[n]`` int64, the tokens routed to it, in canonical order.
+        rows: ``[n]`` int64, the tokens routed to it.
+        weights: ``[n, 1]``, the router's weights of those tokens, in its dtype.
     """
 
-    expert: int
     rows: Tensor
-
-
-class Grouping(NamedTuple):
-    """A router's choices, in canonical order.
-
-    Attributes:
-        groups: One group per expert, in ascending order.
-        weights: The router's weights of the (token, slot) pairs, ``[P, 1]``, group after group, in its dtype.
-    """
-
-    groups: list[Group]
     weights: Tensor
 
 
-def group_by_expert(index: Tensor, weights: Tensor) -> Grouping:
+def group_by_expert(index: Tensor, weights: Tensor) -> dict[int, Group]:
     """Group the (token, slot) pairs of a router's choice by expert. ``index`` and ``weights`` are ``[T, k]``.
 
     In the canonical order, experts ascend, and the pairs of one expert go by slot and then by token. It is the order
     of transformers' eager forward, which matters to the last bit: some kernels round a row of a matrix product
     differently in another place among its neighbours (seen with MKL on an AVX-512 machine, not on an older one).
     """
-    tokens, k = index.shape
-    if tokens == 1:  # a decode step: half of all calls, and Python is faster than six tensor operations
-        chosen = index[0].tolist()
-        order = sorted(range(k), key=chosen.__getitem__)
-        return Grouping([Group(chosen[slot], _ROW_0) for slot in order], weights[0, order].unsqueeze(1))
     # Slot after slot, so that a stable sort keeps the pairs of an expert in canonical order.
     experts_of_pairs, pairs = torch.sort(index.t().reshape(-1), stable=True)
     experts, counts = torch.unique_consecutive(experts_of_pairs, return_counts=True)
-    groups = map(Group, experts.tolist(), torch.split(pairs % tokens, counts.tolist()))
-    return Grouping(list(groups), weights.t().reshape(-1)[pairs].unsqueeze(1))
-
-
-def _gather_rows(hidden: Tensor, rows: Tensor) -> Tensor:
-    """Gather an expert's rows of `hidden` (``[T, H]``) into contiguous, aligned memory, as a peer has them."""
-    return aligned(hidden) if hidden.shape[0] == rows.shape[0] == 1 else hidden.index_select(0, rows)
+    own_rows = torch.split(pairs % len(index), counts.tolist())
+    own_weights = torch.split(weights.t().reshape(-1, 1)[pairs], counts.tolist())
+    return dict(zip(experts.tolist(), map(Group, own_rows, own_weights), strict=True))
 
 
 def aligned(hidden: Tensor) -> Tensor:
@@ -229,27 +153,22 @@ def aligned(hidden: Tensor) -> Tensor:
     return hidden.clone(memory_format=torch.contiguous_format)
 
 
-def _combine(hidden: Tensor, grouping: Grouping, outputs: dict[int, Tensor], dtype: torch.dtype) -> Tensor:
-    """Sum the experts' outputs as transformers does: weighted, rounded to `dtype`, and added in ascending order.
+def combine(module: nn.Module, hidden: Tensor, groups: dict[int, Group], outputs: dict[int, Tensor]) -> Tensor:
+    """Sum the experts' outputs as transformers does: weighted, rounded, and added in ascending order.
 
     Args:
+        module: The layer's experts module.
         hidden: ``[T, H]``, which gives the result's shape and dtype.
-        grouping: The layer's groups.
+        groups: The result of `group_by_expert`.
         outputs: For each expert, the outputs for its group's rows, ``[n, H]``.
-        dtype: The dtype of the running sums.
-
-    Returns:
-        ``[T, H]`` in the dtype of `hidden`.
     """
-    pairs = torch.cat([outputs[group.expert] for group in grouping.groups])
-    weighted = (pairs * grouping.weights).to(dtype)
+    dtype = hidden.dtype
+    if experts_kind(module) == "slices":  # They are parts of one product, which is rounded only once.
+        dtype = torch.float32
+    elif type(module).__name__ == "NemotronHExperts":
+        dtype = next(iter(groups.values())).weights.dtype
     total = torch.zeros_like(hidden, dtype=dtype)
     # One index_add_ of all pairs would round bfloat16 once per token, while transformers rounds once per expert.
-    if hidden.shape[0] == 1:
-        for row in weighted.unbind():
-            total += row
-    else:
-        parts = torch.split(weighted, [group.rows.shape[0] for group in grouping.groups])
-        for group, part in zip(grouping.groups, parts, strict=True):
-            total.index_add_(0, group.rows, part)
+    for expert, (rows, weights) in groups.items():
+        total.index_add_(0, rows, (outputs[expert] * weights).to(dtype))
     return total.to(hidden.dtype)

@@ -87,9 +87,7 @@ def test_a_paused_request_keeps_its_blocks_from_copies_until_its_home_node_is_go
         prompt, pool = LONG[:300], b.worker.engine.backend.blocks
         await ask(c, prompt)
         run_pipelines(a, ((LayerRange("b", 1, 3),),))
-        a.worker.engine.backend.remote_releases.release = lambda *_: (
-            None
-        )  # To b, the request is paused from its last step on.
+        a.worker.engine.backend.remote_releases = None  # To b, the request is paused from its last step on.
         await ask(a, SHORT)
         await until(lambda: pool.lent_bytes)
         monkeypatch.setattr("meshmoe.engine.scheduler.layer_server.perf_counter", lambda: perf_counter() + 3600)
