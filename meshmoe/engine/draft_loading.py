@@ -44,7 +44,7 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
         CheckpointError: It is damaged, or cannot draft for this model. The message gives the reason.
         CapacityError: There is too little memory for it.
     """
-    if model.native is None or model.source is None:
+    if model.native is None:
         raise CheckpointError(NO_DRAFTS)
     if (found := open_mtp_files(path, model.source)) is not None:
         with closing(found):
@@ -136,7 +136,7 @@ def draft_warning(backend: Backend, model: LoadedModel) -> str:
 
 def has_memory_for_mtp(model: LoadedModel) -> bool:
     """Return whether an MTP layer like the model's last one could be loaded, with its experts in 4 bits."""
-    if model.native is None or model.source is None:
+    if model.native is None:
         return False
     last = model.source.layers[-1]
     size_bytes = last.expert_bytes * last.n_experts * min(1.0, 4.5 / model.source.weight_bits)

@@ -63,9 +63,6 @@ from meshmoe.tasks import open_service_nursery
 
 type ImageEncoder = Callable[[Sequence[PromptImage]], Awaitable[None]]
 
-STATES_MIN = 4
-"""The default KV cache always has capacity for this many recurrent states."""
-
 _WINDOW_S = 10.0
 
 _DECODING_S = 3.0

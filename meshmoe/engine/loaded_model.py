@@ -135,17 +135,16 @@ class LoadedModel:
     sizes: TransformersModel | NativeModel
     sampling: dict[str, float]
     never: tuple[tuple[int, ...], tuple[int, ...]]
-    source: WeightSource | None = None
+    source: WeightSource
+    compact_bytes: tuple[int, ...]
     assistant: Assistant | None = None
     draft_model: DraftWeights | None = None
     draft_name: str = ""
     draft_warning: str = ""
-    compact_bytes: tuple[int, ...] = ()
 
     @property
     def shape(self) -> ModelShape:
         """The dimensions of the trunk."""
-        assert self.source is not None
         return self.source.shape
 
     @property
@@ -156,7 +155,6 @@ class LoadedModel:
     @property
     def trunk_ram_bytes(self) -> int:
         """The RAM that the trunk takes whichever layers are computed."""
-        assert self.source is not None
         return self.source.trunk_bytes - self.source.table_bytes if self.native is None else self.native.ram_bytes
 
     @property
@@ -167,7 +165,7 @@ class LoadedModel:
     @property
     def least_expert_bytes(self) -> tuple[int, ...]:
         """The smallest size that an expert can have in this node's memory, by layer. GPUs need the full form."""
-        return self.compact_bytes if self.compact_bytes and not self.gpus else self.expert_bytes
+        return self.expert_bytes if self.gpus else self.compact_bytes
 
     def load_expert(
         self, source: WeightSource, expert: ExpertId, *, compact: bool = False, in_ram: bool = False
@@ -197,7 +195,6 @@ class LoadedModel:
         It is a real expert where this node has one, and otherwise has random weights.
         """
         source = self.source
-        assert source is not None
         alike = defaultdict[object, list[ExpertId]](list)
         for layer in source.layout.layers:
             alike[_form_of(layer)] += [expert for expert in self.experts if expert.layer == layer.ordinal]
@@ -218,7 +215,6 @@ class LoadedModel:
     @property
     def self_test_key(self) -> str:
         """Describes everything about this model that decides which GPU kernels run."""
-        assert self.source is not None
         forms = [_form_of(layer) for layer in self.source.layout.layers]
         return repr((self.config.to_json_string(), self.source.formats, forms, self.numbers, self.rounded))
 

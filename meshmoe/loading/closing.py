@@ -40,5 +40,4 @@ def unmap_weights(model: LoadedModel) -> None:
         model.files.unmap()
     if model.draft_model is not None:
         model.draft_model.source.unmap_tensors()
-    if model.source is not None:
-        model.source.unmap_tensors()
+    model.source.unmap_tensors()

@@ -67,16 +67,16 @@ def is_assistant(directory: Path) -> bool:
 
 
 class Checkpoint(WeightSource):
-    """A complete model on this node's disk."""
+    """A complete model on this node's disk. ``files`` are its open weight files."""
 
     def __init__(self, directory: Path, architecture: Architecture, files: TensorFiles, origin: str) -> None:
         """Use ``Checkpoint.open``."""
-        self._origin = origin
+        self.origin = origin
         self._directory = directory
         self._restore_directory: Callable[[], None] | None = None
-        self._architecture = architecture
-        self._files = files
-        self._layout = plan_layout(architecture, files.tensors, self.origin)
+        self.architecture = architecture
+        self.files = files
+        self.layout = plan_layout(architecture, files.tensors, self.origin)
         self._manifest: Manifest | None = None
         """Once it is known, all reads of weights are checked against it, because the files may change."""
         self._first_prints: tuple[tuple[str, int, int], ...] | None = None
@@ -84,9 +84,9 @@ class Checkpoint(WeightSource):
         self._verifying = threading.Lock()
         self._encoder_digest: bytes | None = None
         self._own: tempfile.TemporaryDirectory[str] | None = None
-        sizes = ((key, files.tensors[key].size_bytes) for key in self._layout.trunk)
+        sizes = ((key, files.tensors[key].size_bytes) for key in self.layout.trunk)
         self._trunk = _Segments.of([(key, Runs(0, size, size), size) for key, size in sizes])
-        self._trunk_offsets = dict(zip(self._layout.trunk, [0, *self._trunk.ends], strict=False))
+        self._trunk_offsets = dict(zip(self.layout.trunk, [0, *self._trunk.ends], strict=False))
         self._checks = UnitChecks(self.read_unit, (size for _, _, size in self._trunk.parts))
 
     @property
@@ -172,26 +172,6 @@ class Checkpoint(WeightSource):
         architecture.quantization = source.architecture.quantization
         return cls(source.directory, architecture, files, source.origin)
 
-    @property
-    def tensors(self) -> Mapping[str, TensorSpec]:
-        """All tensors in the files by key, including those that the model does not use."""
-        return self._files.tensors
-
-    @property
-    def origin(self) -> str:
-        """The checkpoint's directory or first GGUF file, for messages."""
-        return self._origin
-
-    @property
-    def architecture(self) -> Architecture:
-        """The model's structure, without weights."""
-        return self._architecture
-
-    @property
-    def layout(self) -> Layout:
-        """The division of the tensors into trunk and experts."""
-        return self._layout
-
     def manifest(self, progress: Progress | None = None, *, cache_dir: Path | None = None) -> Manifest:
         """Return the model's manifest. Computing its digests reads all weights once, unless they are cached.
 
@@ -235,7 +215,7 @@ class Checkpoint(WeightSource):
         return make_manifest(self, stamp, dict.fromkeys(self.experts(), stamp))
 
     def _require_intact_blobs(self, progress: Progress | None) -> None:
-        for path in self._files.paths:
+        for path in self.files.paths:
             require_intact_blob(path, progress)
 
     def _require_unchanged(self) -> None:
@@ -256,7 +236,7 @@ class Checkpoint(WeightSource):
             remember(cache_dir, self.directory, self._fingerprint(), found, other._checks)
 
     def _fingerprint(self) -> tuple[tuple[str, int, int], ...]:
-        return fingerprint([*small_files(self.directory), *self._files.paths])
+        return fingerprint([*small_files(self.directory), *self.files.paths])
 
     def has_expert(self, expert: ExpertId) -> bool:
         """Return whether the model has this expert."""
@@ -266,7 +246,7 @@ class Checkpoint(WeightSource):
         """Read an expert's pieces from the files. See `WeightSource.read_expert_into`."""
         segments = self._expert_segments(expert)
         for (key, runs, _), out in zip(segments.parts, pieces, strict=True):
-            self._files.read_runs_into(key, runs, 0, out)
+            self.files.read_runs_into(key, runs, 0, out)
         self._verify(UnitName.of_expert(expert), 0, pieces)
 
     def read_experts(self, experts: Sequence[ExpertId], allocate: Callable[[int], torch.Tensor]) -> memoryview:
@@ -282,12 +262,12 @@ class Checkpoint(WeightSource):
             if piece.is_stacked:
                 for rows in _neighbors(experts):
                     stacked = np.empty_like(parts[rows])
-                    self._files.read_into(piece.key_of(0), experts[rows.start].index * size_bytes, stacked.ravel().data)
+                    self.files.read_into(piece.key_of(0), experts[rows.start].index * size_bytes, stacked.ravel().data)
                     parts[rows] = stacked
                 continue
             for expert, part in zip(experts, parts, strict=True):
                 runs = piece.place_of(expert.index, layer.n_experts)
-                self._files.read_runs_into(piece.key_of(expert.index), runs, 0, part.data)
+                self.files.read_runs_into(piece.key_of(expert.index), runs, 0, part.data)
         if self._manifest is not None:
             for expert, unit in zip(experts, units, strict=True):
                 self._verify(UnitName.of_expert(expert), 0, [unit.data])
@@ -297,7 +277,7 @@ class Checkpoint(WeightSource):
         """Drop an expert from the page cache, except for columns, whose pages also hold other slices."""
         for key, runs, size_bytes in self._expert_segments(expert).parts:
             if 0 < size_bytes <= runs.run_bytes:
-                self._files.evict(key, runs.begin, size_bytes)
+                self.files.evict(key, runs.begin, size_bytes)
 
     def _verify(self, unit: UnitName, offset_bytes: int, pieces: Sequence[memoryview]) -> None:
         entry = None if self._manifest is None else self._manifest.unit_entry(unit)
@@ -312,15 +292,15 @@ class Checkpoint(WeightSource):
 
     def trunk_spec(self, key: str) -> TensorSpec:
         """Return the dtype and shape of a trunk tensor."""
-        return self._files.tensors[key]
+        return self.files.tensors[key]
 
     def keep_open(self, is_kept: bool) -> None:
         """See `WeightSource.keep_open`."""
-        self._files.keep_open(is_kept)
+        self.files.keep_open(is_kept)
 
     def close(self) -> None:
         """See `WeightSource.close`."""
-        self._files.close()
+        self.files.close()
         super().close()
 
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
@@ -330,17 +310,12 @@ class Checkpoint(WeightSource):
                 for file in self._manifest.files:
                     self.read_verified(UnitName("file", file.name), 0, file.size_bytes + 1)
                 self._are_small_files_verified = True
-        path, begin, spec = self._files.places[key]
-        tensor = mapped_tensor(path, begin, spec, mappings=self._mappings) if mapped else self._files.read(key)
+        path, begin, spec = self.files.places[key]
+        tensor = mapped_tensor(path, begin, spec, mappings=self._mappings) if mapped else self.files.read(key)
         if key in self._trunk_offsets:
             # A mapped table can be far larger than memory, so it is only verified with the whole trunk.
             self._verify(UnitName("trunk"), self._trunk_offsets[key], [] if mapped else [bytes_of(tensor)])
         return tensor
-
-    @property
-    def files(self) -> TensorFiles:
-        """The open weight files."""
-        return self._files
 
     @cached_property
     def vision_encoder(self) -> EncoderUnit | None:
@@ -350,7 +325,7 @@ class Checkpoint(WeightSource):
     def _new_encoder_unit(self) -> EncoderUnit | None:
         small = processor_files(self.directory)
         keys = list(filter(ENCODER_KEY.search, self.layout.ignored))
-        return EncoderUnit(small, self._files, keys) if small and keys else None
+        return EncoderUnit(small, self.files, keys) if small and keys else None
 
     def encoder_digest(self, *, cache_dir: Path | None = None) -> bytes:
         """Return the digest of `vision_encoder`, or no bytes if there is none.
@@ -361,7 +336,7 @@ class Checkpoint(WeightSource):
             CheckpointError: A file cannot be read.
         """
         if self._encoder_digest is None and (encoder := self.vision_encoder) is not None:
-            prints = str(self.directory.resolve()), fingerprint([*processor_files(self.directory), *self._files.paths])
+            prints = str(self.directory.resolve()), fingerprint([*processor_files(self.directory), *self.files.paths])
             self._encoder_digest = cached_digest(cache_dir and cache_dir / "encoders", prints, lambda: encoder.digest)
         return self._encoder_digest or b""
 
@@ -435,7 +410,7 @@ class Checkpoint(WeightSource):
             key, runs, size_bytes = segments.parts[index]
             stop = min(end_bytes, segments.ends[index])
             within = position - (segments.ends[index] - size_bytes)
-            self._files.read_runs_into(key, runs, within, out[position - offset_bytes : stop - offset_bytes])
+            self.files.read_runs_into(key, runs, within, out[position - offset_bytes : stop - offset_bytes])
             position = stop
         return out
 

@@ -45,7 +45,7 @@ def test_slices_together_are_the_block(checkpoint):
 def test_peers_plan_the_same_from_the_manifest(checkpoint):
     manifest = decode_manifest(checkpoint.manifest().encode())
     tensors = manifest.tensors()
-    assert tensors == {key: checkpoint.tensors[key] for key in tensors}
+    assert tensors == {key: checkpoint.files.tensors[key] for key in tensors}
     check_layout(manifest, plan_layout(checkpoint.architecture, tensors, "there"), "there")
 
 
@@ -96,7 +96,7 @@ def test_quantized_weights_keep_their_numbers(family, kind, tmp_path):
     means = packers.pack_checkpoint(make_tiny_checkpoint(family, tmp_path), pack, config)
     checkpoint = Checkpoint.open(tmp_path)
     layer = checkpoint.layers[1]
-    assert layer.n_experts == (1 if "g_idx" in str(checkpoint.tensors.keys()) and kind not in IN_ORDER else 4)
+    assert layer.n_experts == (1 if "g_idx" in str(checkpoint.files.tensors.keys()) and kind not in IN_ORDER else 4)
     slices = [load_expert_matrices(checkpoint, ExpertId(1, index)) for index in range(layer.n_experts)]
     gate, up, down = (
         np.concatenate([dequantize(getattr(one, name)) for one in slices], axis=int(name == "down"))

@@ -254,8 +254,7 @@ class HubTensors(TensorFiles):
     def __init__(self, heads: TensorFiles, reader: RangeReader, names: Mapping[str, str]) -> None:
         """Read the tensors of ``heads`` from the hub. ``names`` maps local file names to paths on the hub."""
         self.paths = heads.paths
-        self.tensors = heads.tensors
-        self._places = heads.places
+        self.places = heads.places
         self._open_files = heads._open_files
         self._reader = reader
         self._names = names
@@ -264,7 +263,7 @@ class HubTensors(TensorFiles):
 
     def read_into(self, key: str, offset_bytes: int, out: memoryview) -> None:
         """Fill ``out`` with the tensor's bytes from ``offset_bytes`` on. Raises as `RangeReader.read_into`."""
-        place = self._places[key]
+        place = self.places[key]
         if len(out):
             self._reader.read_into(self._names[place.path.name], place.begin + offset_bytes, out)
 
@@ -272,7 +271,7 @@ class HubTensors(TensorFiles):
         """Fill many buffers with a few concurrent requests. Raises as `RangeReader.read_into`."""
         spans = []
         for key, runs, out in ranges:
-            place = self._places[key]
+            place = self.places[key]
             if len(out) > runs.run_bytes:
                 self.read_runs_into(key, runs, 0, out)
                 continue
@@ -303,7 +302,7 @@ class HubTensors(TensorFiles):
         with self._lock:
             whole = self._whole.get(key)
             if whole is None:
-                buffer = aligned_buffer(self._places[key].spec.size_bytes)
+                buffer = aligned_buffer(self.places[key].spec.size_bytes)
                 self.read_into(key, 0, bytes_of(buffer))
                 whole = self._whole[key] = buffer.numpy()
                 if len(self._whole) > _WHOLE_MAX:

@@ -39,10 +39,9 @@ class MlxFiles(TensorFiles):
     def __init__(self, directory: Path) -> None:
         """Open the files. Raises as `TensorFiles`."""
         super().__init__(directory)
-        self._places = _renamed(self._places)
-        self.turned = any(_is_turned(key, place.spec.shape) for key, place in self._places.items())
-        self._places = _as_elsewhere(self._places)
-        self.tensors = {key: place.spec for key, place in self._places.items()}
+        self.places = _renamed(self.places)
+        self.turned = any(_is_turned(key, place.spec.shape) for key, place in self.places.items())
+        self.places = _as_elsewhere(self.places)
 
 
 def _renamed(places: Mapping[str, TensorPlace]) -> dict[str, TensorPlace]:

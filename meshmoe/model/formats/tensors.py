@@ -22,6 +22,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -296,7 +297,7 @@ class TensorFiles:
 
     Attributes:
         paths: The safetensors files, and the index if there is one.
-        tensors: Dtype and shape of every tensor, by key.
+        places: The location of every tensor, by key.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -310,7 +311,7 @@ class TensorFiles:
         self.paths: tuple[Path, ...] = (*files, *([entry] if indexed else []))
         self._open(files, _scan)
         for key, name in indexed.items():
-            if key not in self._places or self._places[key].path.name != name:
+            if key not in self.places or self.places[key].path.name != name:
                 raise CheckpointError(f"{entry} names tensor {key}, which {name} lacks; download the checkpoint again")
 
     @staticmethod
@@ -327,7 +328,7 @@ class TensorFiles:
         Raises:
             CheckpointError: A file cannot be read, ``scan`` rejects it, or a tensor occurs twice.
         """
-        self._places: dict[str, TensorPlace] = {}
+        self.places: dict[str, TensorPlace] = {}
         self._open_files: dict[Path, OpenFile] = {}
         system.raise_descriptor_limit(descriptor_limit())  # some models have more shards than macOS allows by default
         for path in files:
@@ -335,10 +336,9 @@ class TensorFiles:
             with self._open_files[path].reading() as descriptor:
                 places = list(scan(path, descriptor))
             for key, place in places:
-                if key in self._places:
-                    raise CheckpointError(f"tensor {key} is in both {self._places[key].path} and {path}; remove one")
-                self._places[key] = place
-        self.tensors = {key: place.spec for key, place in self._places.items()}
+                if key in self.places:
+                    raise CheckpointError(f"tensor {key} is in both {self.places[key].path} and {path}; remove one")
+                self.places[key] = place
 
     def close(self) -> None:
         """Close the files. A read that comes later raises `CheckpointError`."""
@@ -350,10 +350,10 @@ class TensorFiles:
         for file in self._open_files.values():
             file.keep_open(is_kept)
 
-    @property
-    def places(self) -> dict[str, TensorPlace]:
-        """The location of every tensor, by key."""
-        return self._places
+    @cached_property
+    def tensors(self) -> dict[str, TensorSpec]:
+        """The dtype and shape of every tensor, by key. `places` must not change after the first use."""
+        return {key: place.spec for key, place in self.places.items()}
 
     def read(self, key: str) -> torch.Tensor:
         """Read a tensor into new, aligned memory. Quantized blocks are returned as bytes. Raises as `read_into`."""
@@ -379,7 +379,7 @@ class TensorFiles:
         Raises:
             CheckpointError: The file can no longer be read, or has shrunk.
         """
-        place = self._places[key]
+        place = self.places[key]
         assert offset_bytes >= 0 and offset_bytes + len(out) <= place.spec.size_bytes, (key, offset_bytes, len(out))
         done = 0
         while done < len(out):
@@ -410,13 +410,13 @@ class TensorFiles:
 
     def evict(self, key: str, offset_bytes: int, size_bytes: int) -> None:
         """Drop part of a tensor from the page cache."""
-        place = self._places[key]
+        place = self.places[key]
         with self._open_files[place.path].reading() as descriptor:
             system.evict(descriptor, place.begin + offset_bytes, size_bytes)
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
         """Memory-map part of a tensor for strided reads, which is faster than copying all of it."""
-        place = self._places[key]
+        place = self.places[key]
         before = (place.begin + begin_bytes) % mmap.ALLOCATIONGRANULARITY
         try:
             with self._open_files[place.path].reading() as descriptor:
@@ -442,11 +442,10 @@ class Excerpt(TensorFiles):
         """
         self.paths = whole.paths
         self._open_files = whole._open_files
-        self._places = {key: whole.places[old] for key, old in keys.items()}
+        self.places = {key: whole.places[old] for key, old in keys.items()}
         for key, old in tables.items():
             place = whole.places[old]
-            self._places[key] = place._replace(spec=TensorSpec(place.spec.dtype, (rows, place.spec.shape[-1])))
-        self.tensors = {key: place.spec for key, place in self._places.items()}
+            self.places[key] = place._replace(spec=TensorSpec(place.spec.dtype, (rows, place.spec.shape[-1])))
 
     def close(self) -> None:
         """Do nothing, because the files belong to the whole checkpoint."""

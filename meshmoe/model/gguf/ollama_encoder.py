@@ -116,7 +116,7 @@ class BundledEncoder(TensorFiles):
             self._stored = _StoredEncoder((path,), vocabulary=False)
             self.paths = self._stored.paths
             self.metadata: Mapping[str, Any] = self._stored.metadata
-            self._places = self._stored.places
+            self.places = self._stored.places
             self._open_files = self._stored._open_files
             self.tensors = dict(self._stored.tensors)
             if self.metadata["clip.vision.projector_type"] == "qwen3vl_merger":

@@ -58,7 +58,7 @@ class _Checksums:
 class UnitHash:
     """Computes a unit's digest and the checksums of its blocks in one pass."""
 
-    def __init__(self, ends: Sequence[int] = ()) -> None:
+    def __init__(self, ends: Sequence[int]) -> None:
         """``ends`` are the offsets at which the blocks end."""
         self._digest = new_digest()
         self._blocks = _Checksums(0, ends)

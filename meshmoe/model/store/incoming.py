@@ -57,13 +57,7 @@ class IncomingUnit:
     """A unit that is being received into a ``.part`` file, whose size is ``received_bytes``. Thread-safe."""
 
     def __init__(
-        self,
-        root: Path,
-        unit: UnitName,
-        size_bytes: int,
-        digest: bytes,
-        spare_bytes: int,
-        state: UnitHash | None = None,
+        self, root: Path, unit: UnitName, size_bytes: int, digest: bytes, spare_bytes: int, state: UnitHash
     ) -> None:
         """Open the ``.part`` file and resume after its content. ``spare_bytes`` of the disk must stay free.
 
@@ -79,7 +73,7 @@ class IncomingUnit:
         self._final = root / unit.path
         self._part = self._final.with_name(self._final.name + ".part")
         self._lock = threading.Lock()
-        self.state = state or UnitHash()
+        self.state = state
         self.received_bytes = 0
         try:
             self._part.parent.mkdir(parents=True, exist_ok=True)

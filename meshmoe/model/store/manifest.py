@@ -403,7 +403,7 @@ def recall(
     directory: Path,
     prints: tuple[tuple[str, int, int], ...],
     layout: Layout,
-    checks: UnitChecks | None = None,
+    checks: UnitChecks,
 ) -> Manifest | None:
     """Load a checkpoint's manifest from the cache. Returns None if it is absent, outdated or unreadable.
 
@@ -417,8 +417,7 @@ def recall(
         check_layout(manifest, layout, str(directory))
     except (OSError, msgspec.MsgspecError, WireError, CheckpointError):
         return None
-    if checks is not None:
-        checks.recall(remembered.checksums)
+    checks.recall(remembered.checksums)
     return manifest
 
 
@@ -427,14 +426,14 @@ def remember(
     directory: Path,
     prints: tuple[tuple[str, int, int], ...],
     manifest: Manifest,
-    checks: UnitChecks | None = None,
+    checks: UnitChecks,
 ) -> None:
     """Cache a manifest for the next start. An unwritable cache only costs time, so it is not an error."""
     path = _cache_file(cache_dir, directory)
     partial = path.with_suffix(f".{os.getpid()}.part")
     with contextlib.suppress(OSError):
         cache_dir.mkdir(parents=True, exist_ok=True)
-        entry = _Remembered(prints, manifest.model_digest, manifest.encode(), checks.to_cache() if checks else {})
+        entry = _Remembered(prints, manifest.model_digest, manifest.encode(), checks.to_cache())
         try:
             partial.write_bytes(msgspec.msgpack.encode(entry))
             system.replace(partial, path)
@@ -442,9 +441,7 @@ def remember(
             partial.unlink(missing_ok=True)  # a full disk leaves a partial file
 
 
-def compute_manifest(
-    source: WeightSource, progress: Progress | None = None, checks: UnitChecks | None = None
-) -> Manifest:
+def compute_manifest(source: WeightSource, progress: Progress | None, checks: UnitChecks) -> Manifest:
     """Compute a model's manifest by hashing all of its weights.
 
     Args:
@@ -465,7 +462,7 @@ def compute_manifest(
 
     layout = source.layout
     trunk = UnitName("trunk")
-    trunk_hash = UnitHash() if checks is None else checks.new_hash(trunk, source.trunk_bytes)
+    trunk_hash = checks.new_hash(trunk, source.trunk_bytes)
     hashes: dict[ExpertId, tuple[bytes, list[int]]] = {}
 
     def hash_experts(experts: Sequence[ExpertId]) -> int:
@@ -484,10 +481,9 @@ def compute_manifest(
     finally:
         pool.shutdown(cancel_futures=True)
     manifest = make_manifest(source, trunk_digest, {expert: digest for expert, (digest, _) in hashes.items()})
-    if checks is not None:
-        checks.trust(trunk, trunk_hash.checksums)
-        for expert, (_, checksums) in hashes.items():
-            checks.trust(UnitName.of_expert(expert), checksums)
+    checks.trust(trunk, trunk_hash.checksums)
+    for expert, (_, checksums) in hashes.items():
+        checks.trust(UnitName.of_expert(expert), checksums)
     return manifest
 
 

@@ -22,6 +22,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 
 import torch
@@ -108,6 +109,7 @@ class PartialStore(WeightSource):
             CapacityError: The disk is full.
         """
         self.directory = directory
+        self.origin = str(directory)
         self._encoder_file = directory / ENCODER / SINGLE_FILE
         """Peers may fetch the vision encoder, which they verify themselves."""
         self.manifest = manifest
@@ -154,12 +156,12 @@ class PartialStore(WeightSource):
         """
         return cls(directory, read_manifest(directory, expected_digest))
 
-    @property
+    @cached_property
     def architecture(self) -> Architecture:
         """The model's structure, without weights. Requires ``config.json``."""
         return self._plan()[0]
 
-    @property
+    @cached_property
     def layout(self) -> Layout:
         """The division of the tensors into trunk and experts. Requires ``config.json``."""
         return self._plan()[1]

@@ -123,5 +123,4 @@ def open_side_unit(file: Path) -> TensorFiles:
         numbers, block_bytes = BLOCKS[dtype]
         shape = place.spec.shape
         files.places[key] = place._replace(spec=TensorSpec(dtype, (*shape[:-1], shape[-1] // block_bytes * numbers)))
-    files.tensors = {key: place.spec for key, place in files.places.items()}
     return files

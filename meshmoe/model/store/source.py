@@ -37,9 +37,16 @@ class WeightSource(ABC):
 
     Attributes:
         directory: Holds ``config.json`` and the tokenizer's files.
+        origin: Its name in messages.
+        architecture: The model's structure, without weights. A store raises `CheckpointError` if it has not received
+            ``config.json`` yet, or if that does not match the manifest.
+        layout: The division of the tensors into trunk and experts. It raises likewise.
     """
 
     directory: Path
+    origin: str
+    architecture: Architecture
+    layout: Layout
 
     @cached_property
     def closing(self) -> ExitStack:
@@ -70,20 +77,6 @@ class WeightSource(ABC):
             mapping.close()
         for file in list(self.mapped_experts):
             file.close()
-
-    @property
-    @abstractmethod
-    def architecture(self) -> Architecture:
-        """The model's structure, without weights.
-
-        Raises:
-            CheckpointError: A store has not received ``config.json`` yet, or it does not match the manifest.
-        """
-
-    @property
-    @abstractmethod
-    def layout(self) -> Layout:
-        """The division of the tensors into trunk and experts. Raises as ``architecture``."""
 
     @abstractmethod
     def has_expert(self, expert: ExpertId) -> bool:
@@ -158,22 +151,17 @@ class WeightSource(ABC):
             CheckpointError: It is not here or cannot be read.
         """
 
+    @abstractmethod
     def read_verified(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
         """Like `read_unit`, but check the bytes against the manifest, if there is one and it covers the unit.
 
         Raises:
             CheckpointError: It is not here, cannot be read, or differs from the manifest.
         """
-        return self.read_unit(unit, offset_bytes, length_bytes)
 
     def read_trunk(self, offset_bytes: int, length_bytes: int) -> memoryview:
         """Read part of the trunk's bytes, as `read_unit` does."""
         return self.read_unit(UnitName("trunk"), offset_bytes, length_bytes)
-
-    @property
-    def origin(self) -> str:
-        """The source's name in messages."""
-        return str(self.directory)
 
     @property
     def is_identified(self) -> bool:
