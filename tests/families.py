@@ -14,7 +14,7 @@ from transformers import AutoConfig
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.lab.models.tiny import TINY_FAMILIES
-from meshmoe.model.architecture import ExpertsModule, _apply_gate, experts_kind, find_experts_modules, text_model
+from meshmoe.model.architecture import ExpertsModule, experts_kind, find_experts_modules, text_model
 from meshmoe.model.experts import load_expert
 from meshmoe.model.store.source import WeightSource
 
@@ -129,7 +129,13 @@ def compute_expert(module: nn.Module, weights: dict[str, torch.Tensor], x: torch
     hidden = x @ weights[up_name] if transposed else torch.nn.functional.linear(x, weights[up_name])
     if has_bias:
         hidden = hidden + weights[up_name + "_bias"]
-    hidden = _apply_gate(m, hidden) if has_gate else m.act_fn(hidden)
+    if not has_gate:
+        hidden = m.act_fn(hidden)
+    elif hasattr(m, "_apply_gate"):
+        hidden = m._apply_gate(hidden)
+    else:
+        gate, up = hidden.chunk(2, dim=-1)
+        hidden = m.act_fn(gate) * up
     out = hidden @ weights["down_proj"] if transposed else torch.nn.functional.linear(hidden, weights["down_proj"])
     if has_bias:
         out = out + weights["down_proj_bias"]

@@ -487,13 +487,13 @@ def expert_form(module: nn.Module) -> ExpertForm:
     return ExpertForm(gate, up, "down_proj", frozenset({up, "down_proj"} if transposed else ()), _interleaved(module))
 
 
-def _interleaved(module: nn.Module) -> bool:
+def _interleaved(module: Any) -> bool:
     """Probe the module with four inputs. If gate and up alternate, the second input affects the first output."""
     if not hasattr(module, "_apply_gate"):
         return False
     with torch.device("cpu"):
         one, other = torch.tensor([[1.0, 1.0, 1.0, 1.0], [1.0, 2.0, 1.0, 1.0]])
-        return not torch.equal(_apply_gate(module, one)[:1], _apply_gate(module, other)[:1])
+        return not torch.equal(module._apply_gate(one)[:1], module._apply_gate(other)[:1])
 
 
 def experts_kind(module: nn.Module) -> ExpertsKind | None:
@@ -560,15 +560,6 @@ def strip_experts(model: nn.Module) -> tuple[ExpertsModule, ...]:
 def _has_routed_forward(cls: Any) -> bool:
     """Recognize routed experts by their signature. Stacked shared experts (inkling) differ and belong to the trunk."""
     return tuple(inspect.signature(cls.forward).parameters) == _ROUTED_FORWARD
-
-
-def _apply_gate(module: Any, gate_up: torch.Tensor) -> torch.Tensor:
-    if hasattr(module, "_apply_gate"):
-        gated: torch.Tensor = module._apply_gate(gate_up)
-        return gated
-    gate, up = gate_up.chunk(2, dim=-1)
-    activated: torch.Tensor = module.act_fn(gate) * up
-    return activated
 
 
 def _parameter(module: nn.Module, name: str) -> nn.Parameter | None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -215,6 +215,15 @@ class _Use(NamedTuple):
     pattern: str | None
     weight: str
     part: str
+
+
+class _Part(NamedTuple):
+    """What one expert has of a tensor; the fields are those of `Piece`."""
+
+    key: str
+    spec: TensorSpec
+    use: _Use
+    runs: int = 1
 
 
 def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin: str) -> Layout:
@@ -422,11 +431,11 @@ def _plan_layer(
     groups: dict[tuple[str, str | None, str], list[str]] = defaultdict(list)
     for key, use in uses.items():
         groups[use.parameter, use.pattern, use.part].append(key)
-    found: list[tuple[str, TensorSpec, _Use]] = []
+    found: list[_Part] = []
     unused: list[str] = []
     for group in groups.values():
         if uses[group[0]].part == DENOMINATOR and math.prod(tensors[group[0]].shape) == 1:
-            found.append((f"{group[0]}:{WHOLE}", tensors[group[0]], uses[group[0]]))
+            found.append(_Part(f"{group[0]}:{WHOLE}", tensors[group[0]], uses[group[0]]))
         elif len(group) == 1 and shape.n_experts > 1:
             spec = tensors[group[0]]
             if not spec.shape or spec.shape[0] % shape.n_experts:
@@ -435,34 +444,46 @@ def _plan_layer(
                     f"{shape.n_experts} experts; the checkpoint does not fit its config.json"
                 )
             part = TensorSpec(spec.dtype, (spec.shape[0] // shape.n_experts, *spec.shape[1:]))
-            found.append((group[0], part, uses[group[0]]))
+            found.append(_Part(group[0], part, uses[group[0]]))
         else:
             template, beyond = _template(group, shape, tensors, origin)
             unused.extend(beyond)
             use = uses[template.replace(INDEX_MARK, "0")]
             weight = (split_key(template) or (template,))[0] if use.part != WEIGHT else template
-            found.append((template, tensors[template.replace(INDEX_MARK, "0")], use._replace(weight=weight)))
+            found.append(_Part(template, tensors[template.replace(INDEX_MARK, "0")], use._replace(weight=weight)))
+    bits = _bits_per_weight(shape, found, origin)
+    return _layer_of(ordinal, shape, found, bits, origin), unused
+
+
+def _bits_per_weight(shape: ExpertsShape, parts: list[_Part], origin: str) -> dict[str, int]:
+    """Return `MoeLayer.bits`, after checking that the parts hold all numbers of an expert or a dense block."""
     bits = {}
     for name, wanted in shape.parameters.items():
-        parts = [(use.part, spec) for _, spec, use in found if use.parameter == name]
-        stored, bits[name] = count_weights(parts, math.prod(wanted))
+        own = [(one.use.part, one.spec) for one in parts if one.use.parameter == name]
+        stored, bits[name] = count_weights(own, math.prod(wanted))
         if stored != math.prod(wanted):
+            numbers = "numbers" if shape.form.sliced else "numbers per expert"
             raise CheckpointError(
-                f"{origin}: {shape.name}.{name} needs {math.prod(wanted)} numbers per expert, but the files hold "
-                f"{stored}; the checkpoint is incomplete, or does not fit its config.json"
+                f"{origin}: {shape.name}.{name} needs {math.prod(wanted)} {numbers}, but the files hold {stored}; the "
+                "checkpoint is incomplete, or does not fit its config.json"
             )
+    return bits
+
+
+def _layer_of(ordinal: int, shape: ExpertsShape, parts: list[_Part], bits: dict[str, int], origin: str) -> MoeLayer:
+    """Lay out an expert's parts as its unit."""
     pieces = []
     offset_bytes = 0
-    for key, spec, use in sorted(found):
-        pieces.append(Piece(key, spec, use.parameter, use.pattern, offset_bytes, use.weight, use.part))
+    for key, spec, use, runs in sorted(parts):
+        pieces.append(Piece(key, spec, use.parameter, use.pattern, offset_bytes, use.weight, use.part, runs))
         offset_bytes += spec.size_bytes
-    plain = all(use.part == WEIGHT and is_plain(spec) for _, spec, use in found)
+    plain = all(piece.part == WEIGHT and is_plain(piece.spec) for piece in pieces)
     layer = MoeLayer(
         ordinal, shape.name, shape.n_experts, shape.top_k, tuple(pieces), offset_bytes, shape.parameters, bits, plain
     )
     for weight in layer.weights():
         _check_parts(weight, {piece.part: piece.spec for piece in pieces if piece.weight == weight}, origin)
-    return layer, unused
+    return layer
 
 
 def _plan_slices(
@@ -476,16 +497,8 @@ def _plan_slices(
 ) -> tuple[MoeLayer, list[str]]:
     """Plan a dense layer, whose experts are slices. It never has unused tensors."""
     form = shape.form
-    bits = {}
+    bits = _bits_per_weight(shape, [_Part(key, tensors[key], use) for key, use in uses.items()], origin)
     cuts = {}
-    for name, wanted in shape.parameters.items():
-        own = {use.part: tensors[key] for key, use in uses.items() if use.parameter == name}
-        stored, bits[name] = count_weights(own.items(), math.prod(wanted))
-        if stored != math.prod(wanted):
-            raise CheckpointError(
-                f"{origin}: {shape.name}.{name} needs {math.prod(wanted)} numbers, but the files hold {stored}; the "
-                "checkpoint is incomplete, or does not fit its config.json"
-            )
     halves = 2 if form.gate == form.up else 1
     for key, use in uses.items():
         inputs = use.parameter in (form.down, bias_of(form.down))
@@ -498,19 +511,11 @@ def _plan_slices(
     for key, (spec, cut, _) in cuts.items():
         ending = "" if cut.axis == 0 else f":{WHOLE if cut.axis is None else cut.axis}"
         part = TensorSpec(spec.dtype, _slice_shape(spec.shape, count, cut.axis))
-        found.append((key + ending, part, uses[key], cut.runs))
-    pieces = []
-    offset_bytes = 0
-    for name, spec, use, runs in sorted(found):
-        pieces.append(Piece(name, spec, use.parameter, use.pattern, offset_bytes, use.weight, use.part, runs))
-        offset_bytes += spec.size_bytes
+        found.append(_Part(key + ending, part, uses[key], cut.runs))
     axes = {form.down: 1, bias_of(form.down): None}  # all other parameters are cut along their rows
     cut_parameters = {name: _slice_shape(sizes, count, axes.get(name, 0)) for name, sizes in shape.parameters.items()}
-    plain = all(use.part == WEIGHT and is_plain(tensors[key]) for key, use in uses.items())
-    layer = MoeLayer(ordinal, shape.name, count, count, tuple(pieces), offset_bytes, cut_parameters, bits, plain)
-    for weight in layer.weights():
-        _check_parts(weight, {piece.part: piece.spec for piece in pieces if piece.weight == weight}, origin)
-    return layer, []
+    sliced = replace(shape, n_experts=count, top_k=count, parameters=cut_parameters)
+    return _layer_of(ordinal, sliced, found, bits, origin), []
 
 
 def _slice_shape(shape: tuple[int, ...], count: int, cut: int | None) -> tuple[int, ...]:

@@ -108,14 +108,13 @@ def corrected_architecture(metadata: Mapping[str, Any], tensors: Collection[str]
     return renamed | {"general.architecture": usual}
 
 
-def tensor_name(name: str, metadata: Mapping[str, Any] | None = None) -> str | None:
+def tensor_name(name: str, metadata: Mapping[str, Any]) -> str | None:
     """Return llama.cpp's name for a tensor, or None if the text model does not use it.
 
-    ``metadata`` comes from `corrected_architecture`. Without it, the tensor is taken for one of Qwen3.5's.
+    ``metadata`` comes from `corrected_architecture`.
     """
     if name.startswith(_BUNDLED):
         return None
-    metadata = metadata or {"general.architecture": "qwen35"}
     for pattern, replacement in _TENSOR_NAMES.get(metadata["general.architecture"], {}).items():
         name = re.sub(pattern, replacement, name)
     for_images = metadata.get("llama.attention.cross_attention_layers")
@@ -126,13 +125,12 @@ def tensor_name(name: str, metadata: Mapping[str, Any] | None = None) -> str | N
     return None if layer in for_images else f"blk.{layer - skipped}.{name[block.end() :]}"
 
 
-def translate_metadata(metadata: Mapping[str, Any], origin: str, shapes: Shapes | None = None) -> dict[str, Any]:
+def translate_metadata(metadata: Mapping[str, Any], origin: str, shapes: Shapes) -> dict[str, Any]:
     """Return the metadata with the keys that llama.cpp's converter would have written, but for the architecture's name.
 
     Raises:
         CheckpointError: The file's weights are in an order that is not supported.
     """
-    shapes = shapes or {}
     architecture = metadata["general.architecture"]
     prefix = f"{architecture}."
     own = {key.removeprefix(prefix): value for key, value in metadata.items() if key.startswith(prefix)}
