@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import threading
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -40,7 +40,7 @@ from meshmoe.model.formats.tensors import (
 )
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, restore_small_files, small_files_of
 from meshmoe.model.kinds import kind_of_directory, kind_of_metadata, require_generator
-from meshmoe.model.layout import Layout, plan_layout
+from meshmoe.model.layout import plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 from meshmoe.model.store.manifest import (

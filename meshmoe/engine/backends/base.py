@@ -197,15 +197,15 @@ class Backend(ABC):
         """Return the longest sequence for which this node can hold a mask of layers. Safe on any thread."""
         return self.blocks.tokens_max(layers, rows)
 
-    def tokens_max_on_peers(self, ranges: Iterable[LayerRange], rows: int = ROWS_MAX) -> float:
-        """Return the longest sequence that peers can hold for these layers, in steps of ``rows``. Safe on any thread.
+    def tokens_max_on_peers(self, ranges: Iterable[LayerRange]) -> float:
+        """Return the longest sequence that peers can hold for these layers. Safe on any thread.
 
         It is infinite if none of them has published a limit.
         """
         found = math.inf
         for node, layers in layers_by_node(ranges).items():
             if budget_bytes := self.routes.peer_kv_bytes.get(node):
-                found = min(found, self.blocks.layout.tokens_max(layers, budget_bytes, rows))
+                found = min(found, self.blocks.layout.tokens_max(layers, budget_bytes))
             else:
                 found = min(found, self.routes.peer_tokens_max.get(node, math.inf))
         return found

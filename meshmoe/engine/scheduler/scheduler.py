@@ -393,7 +393,7 @@ class Scheduler:
             for request in step.requests:
                 request.steps_in_flight -= 1
         for request, length in zip(step.requests, lengths, strict=True):
-            if request.step_error is not None and not request.busy and request.failure is None:
+            if request.step_error is not None and not request.busy:
                 request.sequence.truncate(min(length, request.sequence.length))
                 self._fail(request, request.step_error)
         if len(self._requests) > len(step.requests):
@@ -409,6 +409,8 @@ class Scheduler:
 
     def _fail(self, request: Request, error: Exception) -> None:
         request.step_error = None
+        if request.failure is not None:  # It ends anyway, and its abandoned steps say nothing about its route.
+            return
         if isinstance(error, PipelineError):
             _log.info("restoring a request's KV cache: %s", error)
             request.pipeline_failures += 1

@@ -21,8 +21,6 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
-from meshmoe.core.ids import ExpertId
-from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.model.architecture import ExpertsModule, experts_kind, find_experts_modules
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES
 
