@@ -263,8 +263,8 @@ def test_a_draft_token_predicts_the_next_sample(logits, ahead, temperature):
         forced[token] = 1e9
         written.append(later.choose(forced).token_id)
     assert written == ahead
-    guess = sampler.guess(logits, ahead)
-    assert guess == sampler.guess(logits, ahead), "guessing changes nothing"
+    guess = sampler.draft(logits, ahead)[0]
+    assert guess == sampler.draft(logits, ahead)[0], "guessing changes nothing"
     assert later.choose(logits).token_id == guess
 
 
@@ -276,7 +276,7 @@ def test_alike_distributions_agree_as_often_as_promised():
     agreed, n = 0, 3000
     sampler = Sampler(SamplingParams(temperature=1.0, seed=2), ())
     for _ in range(n):
-        agreed += sampler.guess(near, ()) == sampler.choose(logits).token_id
+        agreed += sampler.draft(near, ())[0] == sampler.choose(logits).token_id
     assert agreed / n > (1 - apart) / (1 + apart) - 0.03
     assert agreed / n < 1 - apart + 0.03, "no coupling can agree more often"
 
@@ -292,7 +292,7 @@ def test_penalties_for_the_last_tokens_only():
     for last, ids in ((2, [0, 1, 2, 0, 1, 2]), (1, [0, 1, 0, 1, 0, 1]), (0, [0] * 6)):
         for penalty in ({"repetition_penalty": 9.0}, {"presence_penalty": 2.0}):
             sampler = Sampler(SamplingParams(penalty_tokens=last, **penalty), [2, 3, 3])
-            assert sampler.guess(logits, ids[:3]) == ids[3]
+            assert sampler.draft(logits, ids[:3])[0] == ids[3]
             assert [sampler.choose(logits).token_id for _ in range(6)] == ids
 
 

@@ -85,7 +85,7 @@ def test_a_sampled_draft_usually_has_the_cpus_token_without_top_k(tmp_path, gpu)
     for seed in range(60):
         sampler = Sampler(SamplingParams(temperature=temperature, top_p=(1.0, 0.6)[seed % 2], seed=seed), ())
         ((token, _),) = drafting.sequence.draft_run(ids, [], 1, sampler.settings_after(()))
-        assert token == sampler.guess(logits, ()) or sampler.guess(logits, ()) not in likeliest
+        assert token == sampler.draft(logits, ())[0] or sampler.draft(logits, ())[0] not in likeliest
         drawn.add(token)
     assert len(drawn) > 4
 

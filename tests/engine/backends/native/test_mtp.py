@@ -32,6 +32,14 @@ IDS = random.Random(6).choices(range(3, 288), k=60)
 GREEDY = Sampler(SamplingParams(temperature=0.0), ())
 
 
+def guesses(sequence, ids, count):
+    """Draft up to so many tokens greedily."""
+    found = []
+    while len(found) < count and (logits := sequence.logits(ids, found)) is not None:
+        found.append(GREEDY.draft(logits, found)[0])
+    return found
+
+
 @pytest.fixture(
     scope="module",
     params=slow_except(["qwen3_5_moe_text", "qwen3_next", "deepseek_v3", "glm4_moe"], "qwen3_next", "deepseek_v3"),
@@ -97,7 +105,7 @@ def test_its_drafts_equal_those_of_a_plain_reference(directory):
         bench.read(sequence, IDS[begin:end])
         text.note(begin, bench.batch.outcome()[: read - begin])
         sequence.truncate(read) if read >= end - 16 else None
-        found = text.guess(IDS[: read + 1], GREEDY.guess, 3)
+        found = guesses(text, IDS[: read + 1], 3)
         assert found == reference(directory, IDS[: read + 1], 3)[0]
     assert drafts.blocks.used_bytes > 0
     text.close()
@@ -144,19 +152,19 @@ def test_a_text_that_it_has_not_followed(directory):
     bench = Bench(model, pool_of(checkpoint, model, model.experts))
     drafts = MtpDrafts(model.mtp, 3 * model.mtp.native.block_bytes, bench.threads)
     text, hidden = MtpSequence(drafts), torch.randn(60, model.native.hidden)
-    assert text.guess(IDS, GREEDY.guess, 1) == []
+    assert guesses(text, IDS, 1) == []
     text.note(0, hidden[:50])
-    assert text.guess(IDS, GREEDY.guess, 1) == [], "the newest states are lacking"
+    assert guesses(text, IDS, 1) == [], "the newest states are lacking"
     text.note(55, hidden[55:59])
-    found = text.guess(IDS, GREEDY.guess, 2)
+    found = guesses(text, IDS, 2)
     other = MtpSequence(drafts)
     other.note(55, hidden[55:59])
-    assert found == other.guess(IDS, GREEDY.guess, 2), "it has begun anew behind the gap"
+    assert found == guesses(other, IDS, 2), "it has begun anew behind the gap"
     other.close()
     text.note(59, hidden[:1] * float("nan"))
-    assert len(text.guess([*IDS, 5], GREEDY.guess, 1)) == 1, "inputs in eight bits are numbers: no text ends by it"
+    assert len(guesses(text, [*IDS, 5], 1)) == 1, "inputs in eight bits are numbers: no text ends by it"
     text.note(60, hidden.repeat(4, 1))
-    assert text.guess([*IDS * 5, 5], GREEDY.guess, 1) == [], "there is no room for so many"
+    assert guesses(text, [*IDS * 5, 5], 1) == [], "there is no room for so many"
     assert drafts.blocks.used_bytes == 0
 
 
