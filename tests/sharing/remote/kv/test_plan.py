@@ -12,9 +12,11 @@ from meshmoe.transport.messages import CHUNK_BYTES
 BLOCKS = 6
 masks = st.lists(st.sampled_from([0, 0b001, 0b110, 0b011, 0b111, 0b111]), min_size=BLOCKS, max_size=BLOCKS)
 holdings = st.builds(Holdings, masks, masks)
+needed = st.tuples(st.integers(0, 7), st.integers(0, 7)).map(lambda pair: Layers(*pair))
+"""`st.builds` would also draw the fields that have defaults."""
 
 
-@given(st.builds(Layers, st.integers(0, 7), st.integers(0, 7)), holdings, st.lists(holdings, max_size=3))
+@given(needed, holdings, st.lists(holdings, max_size=3))
 def test_a_plan_fetches_each_missing_layer_once_from_a_peer_that_has_it(layers, own, others):
     peers = dict(zip("abc", others, strict=False))
     count, copies = plan_copies(layers, own, peers, lambda _, mask: mask.bit_count() * CHUNK_BYTES // 4)
