@@ -23,6 +23,7 @@ from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.hub.download import Progress, fetch
 from meshmoe.library.hub.remote import HubFile, HubModel, open_remote
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.gguf.reuse import converting_once
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +33,7 @@ _MODEL_BYTES_MIN = 128 << 20
 _POLL_S = 0.1
 
 
+@converting_once()
 def fetch_with_digests(
     model: HubModel,
     directory: Path,

@@ -46,6 +46,7 @@ from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.header import Header
 from meshmoe.model.gguf.merges import add_merges_to_file
 from meshmoe.model.gguf.metadata import Metadata
+from meshmoe.model.gguf.reuse import write_converted
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_and_merges
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
@@ -355,6 +356,10 @@ def _write(files: GgufFiles, directory: Path) -> None:
         raise CheckpointError(f"{first}: its metadata is incomplete ({error}); download it again") from error
     _put(directory / "config.json", config)
     _put(directory / "generation_config.json", _generation(data, config))
+    write_converted(directory, (files.metadata, modelfile), partial(_write_tokenizer, data, first, modelfile))
+
+
+def _write_tokenizer(data: Metadata, first: Path, modelfile: Modelfile | None, directory: Path) -> None:
     try:
         tokenizer, merges = tokenizer_and_merges(data, first)
         if modelfile is not None:
