@@ -495,9 +495,9 @@ class MeshCosts:
     def together(self) -> NDArray[np.float32]:
         """``[layers, experts, experts]``, the number of sampled tokens that called both experts."""
         tokens, layers, _ = self.calls.shape
-        called = np.zeros((layers, tokens, self.model.expert_bytes.shape[1]), np.float32)
-        calls = self.calls.transpose(1, 0, 2).astype(np.int64)
-        np.put_along_axis(called, np.maximum(calls, 0), 1.0, axis=2)
+        padded = np.zeros((layers, tokens, self.model.expert_bytes.shape[1] + 1), np.float32)
+        np.put_along_axis(padded, self.calls.transpose(1, 0, 2).astype(np.int64), 1.0, axis=2)
+        called = padded[..., :-1]  # The call -1 has marked the last column.
         both: NDArray[np.float32] = called.transpose(0, 2, 1) @ called
         return both
 
