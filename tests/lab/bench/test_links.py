@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import socket
+
 import pytest
 import trio
 
@@ -62,5 +64,7 @@ def test_the_end_of_a_flood_is_reported(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_nobody_listens() -> None:
-    with pytest.raises(PeerError, match="bench links --listen"):
-        trio.run(links.measure_link, "127.0.0.1", 1)
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        with pytest.raises(PeerError, match="bench links --listen"):
+            trio.run(links.measure_link, *bound.getsockname())
