@@ -167,7 +167,7 @@ static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, con
 #endif
 }
 #define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
-#endif /* otherwise vulkan/platform.h or meshmoe/lab/emulation/gpu.h provides all of this */
+#endif /* otherwise vulkan/platform.h or tests/emulated_gpu/gpu.h provides all of this */
 
 #if defined(VULKAN)
 enum { KERNELS_OVERLAP = false };
