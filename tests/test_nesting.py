@@ -18,8 +18,9 @@ from meshmoe.chat.chat_template import render_chat
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.go_templates import check_nesting, jinja_of
 from meshmoe.chat.formats.modelfile import parameters_of
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.output_check import OutputCheck
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.chat.tools.partial_calls import is_valid
 from meshmoe.cli.chat.files import read_messages
 from meshmoe.core.errors import ConfigError, MeshmoeError, WireError

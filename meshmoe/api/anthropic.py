@@ -42,7 +42,7 @@ from meshmoe.chat.client_tools import anthropic_tool, require_skippable
 from meshmoe.chat.content import Content, ContentPart, attachments_of, images_in, text_of, with_attached
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import JsonSchemaFormat
-from meshmoe.chat.tools.model_formats import MessageReader, Part
+from meshmoe.chat.tools.parser import MessageReader, Part
 from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, json_text
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 

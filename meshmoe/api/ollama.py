@@ -47,8 +47,8 @@ from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFormat
 from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, has_ollamas_format, is_base_model
 from meshmoe.chat.reasoning import ON
-from meshmoe.chat.tools.model_formats import MessageReader, Part
 from meshmoe.chat.tools.output_check import OutputCheck
+from meshmoe.chat.tools.parser import MessageReader, Part
 from meshmoe.chat.tools.partial_calls import arguments_object
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.served_model import ServedModel

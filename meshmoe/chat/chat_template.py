@@ -42,7 +42,8 @@ from meshmoe.chat.images import BLIND, PreparedImage
 from meshmoe.chat.reasoning import ON, effort_of, reasoning_variables, switches_in
 from meshmoe.chat.template_clock import clock_options
 from meshmoe.chat.tokenizers import per_tokenizer, template_problem
-from meshmoe.chat.tools.model_formats import ToolCallFormat, template_of, tool_format_of
+from meshmoe.chat.tools.call_syntax import ToolCallFormat
+from meshmoe.chat.tools.model_formats import template_of, tool_format_of
 from meshmoe.chat.tools.partial_calls import json_text
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.nesting import NestingError, parse_lenient_json

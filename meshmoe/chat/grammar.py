@@ -28,7 +28,7 @@ from typing import Any
 from meshmoe.chat.argument_grammar import arguments_grammar
 from meshmoe.chat.chat_body import FunctionTool
 from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of
-from meshmoe.chat.tools.model_formats import ToolCallFormat
+from meshmoe.chat.tools.call_syntax import ToolCallFormat
 from meshmoe.chat.tools.schemas import closed, without_annotations
 
 _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}

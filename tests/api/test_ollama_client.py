@@ -15,7 +15,7 @@ import pytest
 from meshmoe.api import streaming as answer
 from meshmoe.api.ollama import Message, OllamaChatBody, OllamaDialect, _plain
 from meshmoe.api.ollama_models import VERSION
-from meshmoe.chat.tools.model_formats import Part, ToolCall
+from meshmoe.chat.tools.parser import Part, ToolCall
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.engine.generation import FinishEvent, GenerationStats
 from tests.api.chatting import ChattingService

@@ -53,8 +53,9 @@ from meshmoe.chat.chat_body import (
 from meshmoe.chat.control_tokens import without_escapes
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.grammar import grammar, without_calls
-from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall, structural_tokens, tool_format_of
+from meshmoe.chat.tools.model_formats import structural_tokens, tool_format_of
 from meshmoe.chat.tools.output_check import CheckedTool
+from meshmoe.chat.tools.parser import MessageReader, Part, ToolCall
 from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, withdrawn_keys
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent

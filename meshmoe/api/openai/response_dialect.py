@@ -18,7 +18,7 @@ from meshmoe.api.openai.response_tools import OfferedTool
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, response_failure
 from meshmoe.chat.client_tools import openai_call
 from meshmoe.chat.origin import derived_bytes, response_origin
-from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall
+from meshmoe.chat.tools.parser import MessageReader, Part, ToolCall
 from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, is_valid, withdrawn_keys
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
-
-from meshmoe.chat.tools.fitting import value_or_text
-from meshmoe.chat.tools.schemas import item_schema, member_schema, possible_types, read_value, simple_schemas
 
 type Ending = Literal["tag", "stop", "length"]
 """What ended the text of a call: its end tag, or else the end of the output, with this finish reason."""
@@ -53,7 +50,6 @@ class ToolCallFormat:
         result_role: The role of a tool result, for templates that print whatever role a message has.
         more_marks: Markers that occur only inside calls.
         marked: Whether calls have markers. If not, text that looks like a call is one if the request has tools.
-        to_json: Converts arguments from the model's syntax to JSON. The schema supplies types that the syntax omits.
         slip: The format of the region ``slipped_calls``, if that has another syntax than JSON.
         other_calls: Other spellings of ``call`` that published templates have. IDENTIFIER stands for a call's id.
         other_answers: Other spellings of ``answer``.
@@ -78,7 +74,6 @@ class ToolCallFormat:
     result_role: str = "tool"
     more_marks: tuple[str, ...] = ()
     marked: bool = True
-    to_json: Callable[[str, dict[str, Any]], str] = lambda written, _: written.strip()
     slip: ToolCallFormat | None = None
     other_calls: tuple[tuple[str, str], ...] = ()
     other_answers: tuple[str, ...] = ()
@@ -131,86 +126,5 @@ class ToolCallFormat:
 
 
 GEMMA_QUOTE = '<|"|>'
-
-
-def gemma_json(written: str, _: dict[str, Any]) -> str:
-    """Convert Gemma's arguments, which have unquoted keys and a special token for string quotes."""
-    parts = written.strip().split(GEMMA_QUOTE)
-    parts[::2] = [re.sub(r"([{,]\s*)([\w.$-]+)\s*:", r'\1"\2":', part) for part in parts[::2]]
-    parts[1::2] = [json.dumps(part, ensure_ascii=False) for part in parts[1::2]]
-    return "".join(parts)
-
-
-def without_fence(written: str, _: dict[str, Any]) -> str:
-    """Strip the Markdown code fence that DeepSeek-V3 and R1 put around arguments."""
-    return written.strip().removesuffix("```").rstrip()
-
-
 MINIMAX_TAG = "]<]minimax[>["
-_MINIMAX_TAGS = re.compile(r"\]<\]minimax\[>\[<(?P<end>/?)(?P<name>[^>]+)>")
-
-
-def minimax_json(written: str, schema: dict[str, Any]) -> str:
-    """Convert MiniMax-M3's arguments, in which lists and objects are nested elements."""
-    return json.dumps(_element({"type": "object", **schema}, schema, written), ensure_ascii=False)
-
-
-def _element(schema: Any, whole: dict[str, Any], text: str) -> Any:
-    simple = simple_schemas(schema, whole)
-    types = possible_types(schema, whole)
-    inner = _elements(text)
-    if inner and all(name == "item" for name, _ in inner) and "array" in types:
-        array = next((each for each in simple if each.keys() & {"items", "prefixItems"}), {})
-        return [_element(item_schema(array, index), whole, each) for index, (_, each) in enumerate(inner)]
-    if inner and ("object" in types or "string" not in types):
-        return {name: _element(member_schema(schema, whole, name), whole, each) for name, each in inner}
-    if "string" not in types and not text.strip() and types & {"object", "array"}:
-        return {} if "object" in types else []
-    return value_or_text(read_value(text, types), text, schema, whole)
-
-
-def _elements(text: str) -> list[tuple[str, str]]:
-    """Return the name and content of each top-level element in ``text``."""
-    found: list[tuple[str, str]] = []
-    depth = 0
-    name = ""
-    begin = 0
-    for tag in _MINIMAX_TAGS.finditer(text):
-        if tag["end"]:
-            depth -= 1
-            if depth == 0:
-                found.append((name, text[begin : tag.start()]))
-        else:
-            if depth == 0:
-                name = tag["name"]
-                begin = tag.end()
-            depth += 1
-    return [*found, (name, text[begin:])] if depth > 0 else found
-
-
-def is_well_nested(text: str) -> bool:
-    """Return whether MiniMax-M3's elements are all closed, have no text between them, and repeat no key."""
-    names: list[str] = []
-    siblings = [set[str]()]
-    at = 0
-    for tag in _MINIMAX_TAGS.finditer(text):
-        between = text[at : tag.start()]
-        at = tag.end()
-        is_value = tag["end"] and not siblings[-1]
-        if MINIMAX_TAG in between or (between.strip() and not is_value):
-            return False
-        if tag["end"]:
-            if not names or names.pop() != tag["name"]:
-                return False
-            siblings.pop()
-            continue
-        if tag["name"] in siblings[-1] - {"item"} or len(names) > _NESTING_MAX:
-            return False
-        siblings[-1].add(tag["name"])
-        siblings.append(set())
-        names.append(tag["name"])
-    return not names and not text[at:].strip()
-
-
-_NESTING_MAX = 64
 LENIENT_JSON = json.JSONDecoder(strict=False)  # models put unescaped newlines into strings

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from types import MappingProxyType
 from typing import Any
 
-from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, Ending, ToolCallFormat, is_well_nested
+from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, Ending, ToolCallFormat
 from meshmoe.chat.tools.partial_calls import (
     PartialCall,
     PartialGemmaCall,
@@ -19,7 +18,7 @@ from meshmoe.chat.tools.partial_calls import (
     json_value,
 )
 from meshmoe.chat.tools.python_calls import python_calls, python_value
-from meshmoe.chat.tools.xml_calls import PartialXmlCall
+from meshmoe.chat.tools.xml_calls import PartialXmlCall, is_well_nested, nested_arguments
 
 type Calls = list[tuple[str, str]]
 """The name and the JSON arguments of each call."""
@@ -79,9 +78,8 @@ def parse_calls(
         return _listed_calls(text, ending)
     parser = parser_for(text, name, form, schemas)
     if parser is None:
-        assert form is not None
         is_whole = ending == "tag" and is_well_nested(text)
-        return [(name, form.to_json(text, schemas.get(name, {})) if is_whole else invalid_arguments(text))], ""
+        return [(name, nested_arguments(text, schemas.get(name, {})) if is_whole else invalid_arguments(text))], ""
     brackets = ("{", "(") if isinstance(parser, PartialGemmaCall) else ("{",)
     if isinstance(parser, PartialJsonCall) and ending != "length" and not text.lstrip().startswith(brackets):
         return [(name, _free_text(text))], ""
@@ -159,21 +157,16 @@ def _calls_of_value(value: Any) -> Calls:
     return [(name, written if written.startswith("{") else invalid_arguments(written))]
 
 
-def calls_in(
-    value: Any, form: ToolCallFormat | None, schemas: Mapping[str, dict[str, Any]] = MappingProxyType({})
-) -> Calls:
-    """Return the name and JSON arguments of each call in a ``tool_calls`` region that transformers has parsed.
+def calls_in(value: Any) -> Calls:
+    """Return the name and JSON arguments of each call that a tokenizer's own response template has parsed.
 
-    Args:
-        value: An object in OpenAI's format, whose arguments are a string or an object, or else text that contains JSON.
-        form: The format whose template parsed the region, or None for a tokenizer's own template.
-        schemas: The argument schemas by tool name.
+    ``value`` is an object in OpenAI's format, whose arguments are a string or an object, or else text with JSON in it.
     """
     if isinstance(value, list):
-        return [call for item in value for call in calls_in(item, form, schemas)]
+        return [call for item in value for call in calls_in(item)]
     function = value.get("function", value) if isinstance(value, dict) else value
     if isinstance(function, str):
         return _listed_calls(function, "stop")[0]
     if isinstance(function.get("arguments"), str):
-        return parse_calls(function["arguments"], str(function["name"]), form, schemas, "tag")[0]
+        return parse_calls(function["arguments"], str(function["name"]), None, {}, "tag")[0]
     return _calls_of_value({key: each for key, each in function.items() if key in _CALL_KEYS})

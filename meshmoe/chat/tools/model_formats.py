@@ -18,11 +18,8 @@ from dataclasses import replace
 from functools import cache, lru_cache
 from typing import Any
 
-from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat, gemma_json, minimax_json, without_fence
-from meshmoe.chat.tools.parser import MessageReader, Part, ToolCall
+from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat
 from meshmoe.chat.tools.probing import render_probe
-
-__all__ = ["MessageReader", "Part", "ToolCall", "ToolCallFormat", "structural_tokens", "template_of", "tool_format_of"]
 
 _TEXT = {"content": "text", "content_args": {"strip": False}}
 _JSON_CALL = ('{"name": "NAME", "arguments": ', "}")
@@ -212,7 +209,6 @@ _GEMMA = ToolCallFormat(
     thoughts=("<|channel>thought\n", "<channel|>"),
     comma=",",
     more_marks=('<|"|>',),
-    to_json=gemma_json,
 )
 _MINIMAX = ToolCallFormat(
     marks=("<minimax:tool_call>",),
@@ -247,7 +243,6 @@ _MINIMAX_TAGGED = ToolCallFormat(
     parameter=(f"{MINIMAX_TAG}<KEY>", f"{MINIMAX_TAG}</KEY>"),
     nested=True,
     thoughts=("<mm:think>", "</mm:think>"),
-    to_json=minimax_json,
     starts=(MINIMAX_TAG,),
 )
 _DEEPSEEK_MARKUP = ToolCallFormat(
@@ -294,14 +289,12 @@ _DEEPSEEK = ToolCallFormat(
     ),
     call=("<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>", "<｜tool▁call▁end｜>"),
     around=("<｜tool▁calls▁begin｜>", "", "<｜tool▁calls▁end｜>"),
-    to_json=without_fence,
 )
 _DEEPSEEK_FENCED = ToolCallFormat(
     marks=("<｜tool▁sep｜>", "```json"),
     template=_DEEPSEEK.template,
     call=("<｜tool▁call▁begin｜>function<｜tool▁sep｜>NAME\n```json\n", "\n```<｜tool▁call▁end｜>"),
     around=("<｜tool▁calls▁begin｜>", "\n", "<｜tool▁calls▁end｜>"),
-    to_json=without_fence,
 )
 _MISTRAL = ToolCallFormat(
     marks=("[ARGS]",),

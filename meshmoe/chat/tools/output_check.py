@@ -6,28 +6,17 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import jsonschema_rs
 from llguidance import LLMatcher, LLTokenizer
 
 from meshmoe.chat.errors import wrong
-from meshmoe.chat.tools.alternatives import KEYWORDS, UNENFORCEABLE
+from meshmoe.chat.tools.alternatives import UNENFORCEABLE
 from meshmoe.chat.tools.compiling import LARK_BYTES_MAX, compile_grammar
+from meshmoe.chat.tools.fitting import REASON_CHARS_MAX, error_line, misfit
 from meshmoe.chat.tools.partial_calls import is_valid
-from meshmoe.chat.tools.schemas import standalone
 from meshmoe.core.nesting import NestingError, parse_lenient_json
 
 _INEXACT = UNENFORCEABLE | {"pattern", "patternProperties", "format", "oneOf", "minProperties", "maxProperties"}
 """The keywords that some grammars enforce only in part. A schema without them needs no check."""
-
-_CHECKED = KEYWORDS - {"nullable"} | {"$defs", "minContains", "maxContains"}
-_MAPS = {"properties", "patternProperties", "dependentSchemas", "dependentRequired", "dependencies", "$defs"}
-"""The keywords whose value has names of the user's choice."""
-
-_STEPS_MAX = 100_000
-_EXPLAINING_STEPS_MAX = 1000
-"""How many references are followed to check a value, and to find the reason. Either takes under 0.1 s."""
-
-_REASON_CHARS_MAX = 300
 
 
 class CheckedTool(NamedTuple):
@@ -109,7 +98,7 @@ def _matcher(name: str, lark: str) -> LLMatcher:
         raise wrong("tools", f"the grammar of {name} is larger than {LARK_BYTES_MAX >> 10} KiB: simplify it")
     matcher = compile_grammar(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark))
     if matcher.is_error():
-        reason = matcher.get_error().partition("\n")[0][:_REASON_CHARS_MAX]
+        reason = matcher.get_error().partition("\n")[0][:REASON_CHARS_MAX]
         raise wrong("tools", f"the grammar of {name} is not valid Lark: {reason}")
     return matcher
 
@@ -126,74 +115,11 @@ def _require_fit(value: Any, schema: dict[str, Any], field: str, what: str, *, i
     if not any(f'"{keyword}":' in text for keyword in _INEXACT):
         return
     try:
-        problem = _problem(value, _standard(standalone(schema, schema)), checks_formats=is_strict)
+        problem = misfit(value, schema, schema, checks_formats=is_strict)
     except ValueError as error:
         if is_strict:
-            raise wrong(field, f"{what} cannot be checked against its schema: {_line(error)}") from None
+            raise wrong(field, f"{what} cannot be checked against its schema: {error_line(error)}") from None
         return
     if problem:
         advice = "that rule cannot be enforced during generation, so state it in the prompt, and try again"
         raise wrong(field, f"{what} does not fit its schema {problem}; {advice}", "schema_violation")
-
-
-def _problem(value: Any, schema: dict[str, Any], *, checks_formats: bool) -> str:
-    """Return where and why a value does not fit a schema, or an empty string.
-
-    Raises:
-        ValueError: The schema is invalid, or takes too many steps.
-    """
-    steps_left = _STEPS_MAX
-
-    class Step:
-        """A keyword that fails once the steps are used up. Alternatives of references can take exponential time."""
-
-        def __init__(self, *_: object) -> None:
-            pass
-
-        def validate(self, _: object) -> None:
-            nonlocal steps_left
-            steps_left -= 1
-            if steps_left < 0:
-                raise ValueError
-
-    definitions = schema.get("$defs", {})
-    counted = {name: {"if": {"step": True}, "then": one, "else": False} for name, one in definitions.items()}
-    validator = jsonschema_rs.Draft202012Validator(
-        {**schema, "$defs": counted}, validate_formats=checks_formats, keywords={"step": Step}, offline=True
-    )
-    is_fitting = validator.is_valid(value)
-    if steps_left < 0:
-        raise ValueError("it is too complex, so use fewer alternatives")
-    if is_fitting:
-        return ""
-    steps_left = _EXPLAINING_STEPS_MAX
-    error = next(validator.iter_errors(value))
-    return "somewhere" if steps_left < 0 else f"at /{'/'.join(map(str, error.instance_path))}: {_line(error)}"
-
-
-def _standard(schema: Any) -> Any:
-    """Keep only the keywords that restrict a value, and convert those of OpenAPI and of older drafts."""
-    if isinstance(schema, list):
-        return list(map(_standard, schema))
-    if not isinstance(schema, dict):
-        return schema
-    found = {name: _standard_value(name, value) for name, value in schema.items() if name in _CHECKED}
-    if isinstance(found.get("items"), list):
-        found["prefixItems"] = found["items"]
-        found["items"] = found.pop("additionalItems", True)
-    for exclusive, inclusive in (("exclusiveMinimum", "minimum"), ("exclusiveMaximum", "maximum")):
-        if isinstance(found.get(exclusive), bool) and found.pop(exclusive) and inclusive in found:
-            found[exclusive] = found.pop(inclusive)
-    if schema.get("nullable") is True:
-        return {"$defs": found.pop("$defs", {}), "anyOf": [found, {"type": "null"}]}
-    return found
-
-
-def _standard_value(keyword: str, value: Any) -> Any:
-    if keyword in _MAPS and isinstance(value, dict):
-        return {name: _standard(each) for name, each in value.items()}
-    return value if keyword in ("enum", "const") else _standard(value)
-
-
-def _line(error: Exception) -> str:
-    return str(error).partition("\n")[0][-_REASON_CHARS_MAX:]

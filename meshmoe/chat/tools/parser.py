@@ -284,7 +284,7 @@ class MessageReader:
             calls, rest = parse_calls(raw, opening.get("name"), self._form_of(opening), self._schemas, ending)
         else:
             check_value(closing["value"])  # transformers has decoded it
-            calls = calls_in(closing["value"], None, self._schemas)
+            calls = calls_in(closing["value"])
             rest = "" if calls else raw
             if calls and ending == "length":
                 calls[-1] = calls[-1][0], invalid_arguments(raw)

@@ -207,20 +207,6 @@ def _typed(function: dict[str, Any]) -> dict[str, Any]:
     return {"type": "function", "function": {"name": function["name"], "parameters": {"properties": properties}}}
 
 
-def read_value(text: str, types: set[str]) -> Any:
-    """Parse a value that the model emitted without quotes. ``types`` are its possible JSON types; empty if unknown."""
-    if types and types != {"string"}:
-        try:
-            value = parse_lenient_json(text)
-        except ValueError:
-            value = {"True": True, "False": False, "None": None}.get(text.strip(), text)
-        if isinstance(value, str) or ("string" in types and not is_spelling_of(text, value)):
-            return text
-        if json_type(value) in types or ("number" in types and json_type(value) == "integer"):
-            return value
-    return text
-
-
 _VALUES = ("enum", "const", "default", "examples")
 
 

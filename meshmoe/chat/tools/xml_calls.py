@@ -7,16 +7,18 @@ end of the call, when all tags can be counted.
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import suppress
 from typing import Any
 
-from meshmoe.chat.tools.call_syntax import ToolCallFormat
+from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat
 from meshmoe.chat.tools.fitting import value_or_text
 from meshmoe.chat.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value
 from meshmoe.chat.tools.python_calls import python_value
 from meshmoe.chat.tools.schemas import (
     is_spelling_of,
+    item_schema,
     json_type,
     member_schema,
     members_of,
@@ -33,6 +35,16 @@ _IN_PROSE = re.compile(r"""(?<=[`'"(])|(?<=\S )""")
 _NOT_ONLY_TEXT = re.compile(r"[{\[\d-]|[Tt]rue|[Ff]alse|null|None")
 """The start of a value that may be something other than a string."""
 _HEAD_CHARS = len("false")
+_MINIMAX_TAGS = re.compile(r"\]<\]minimax\[>\[<(?P<end>/?)(?P<name>[^>]+)>")
+_NESTING_MAX = 64
+
+
+def _read_value(text: str, types: set[str], schema: Any, whole: dict[str, Any]) -> Any:
+    """Convert an unquoted value to one of its ``types``. It stays a string if only that fits its schema."""
+    if any(text in (values_of(simple) or ()) for simple in simple_schemas(schema, whole)):
+        return text
+    value = _typed_value(text, types)
+    return value_or_text(value, text, schema, whole) if "string" in types else value
 
 
 def _typed_value(text: str, types: set[str]) -> Any:
@@ -109,14 +121,6 @@ class PartialXmlCall(PartialCall):
             return {"string"}
         return types - {"string"} if is_string == "false" else types
 
-    def _read(self, key: str, text: str, types: set[str]) -> Any:
-        """Convert the text of an argument to one of its ``types``."""
-        schema = member_schema(self._schema, self._schema, key)
-        if any(text in (values_of(simple) or ()) for simple in simple_schemas(schema, self._schema)):
-            return text
-        value = _typed_value(text, types)
-        return value_or_text(value, text, schema, self._schema) if "string" in types else value
-
     def _argument(self, tag: re.Match[str]) -> Parsing[None]:
         key = _key_of(tag)
         types = self._types(key, tag.groupdict().get("is_string"))
@@ -140,7 +144,8 @@ class PartialXmlCall(PartialCall):
         else:
             cdata = _CDATA.fullmatch(value) if self._has_cdata else None
             value = value if cdata is None else cdata["text"]
-            self._member(key, self._read(key, value, types))
+            schema = member_schema(self._schema, self._schema, key)
+            self._member(key, _read_value(value, types, schema, self._schema))
         self._at = following
 
     def _is_cdata(self, begin: int) -> bool:
@@ -219,3 +224,65 @@ class PartialXmlCall(PartialCall):
 
 def _key_of(tag: re.Match[str]) -> str:
     return str(tag["key"] or tag.groupdict().get("bare_key") or "")
+
+
+def nested_arguments(written: str, schema: dict[str, Any]) -> str:
+    """Convert MiniMax-M3's complete arguments, in which lists and objects are nested elements, to JSON."""
+    return json.dumps(_element({"type": "object", **schema}, schema, written), ensure_ascii=False)
+
+
+def _element(schema: Any, whole: dict[str, Any], text: str) -> Any:
+    simple = simple_schemas(schema, whole)
+    types = possible_types(schema, whole)
+    inner = _elements(text)
+    if inner and all(name == "item" for name, _ in inner) and "array" in types:
+        array = next((each for each in simple if each.keys() & {"items", "prefixItems"}), {})
+        return [_element(item_schema(array, index), whole, each) for index, (_, each) in enumerate(inner)]
+    if inner and ("object" in types or "string" not in types):
+        return {name: _element(member_schema(schema, whole, name), whole, each) for name, each in inner}
+    if "string" not in types and not text.strip() and types & {"object", "array"}:
+        return {} if "object" in types else []
+    return _read_value(text, types, schema, whole)
+
+
+def _elements(text: str) -> list[tuple[str, str]]:
+    """Return the name and content of each top-level element in ``text``."""
+    found: list[tuple[str, str]] = []
+    depth = 0
+    name = ""
+    begin = 0
+    for tag in _MINIMAX_TAGS.finditer(text):
+        if tag["end"]:
+            depth -= 1
+            if depth == 0:
+                found.append((name, text[begin : tag.start()]))
+        else:
+            if depth == 0:
+                name = tag["name"]
+                begin = tag.end()
+            depth += 1
+    return [*found, (name, text[begin:])] if depth > 0 else found
+
+
+def is_well_nested(text: str) -> bool:
+    """Return whether MiniMax-M3's elements are all closed, have no text between them, and repeat no key."""
+    names: list[str] = []
+    siblings = [set[str]()]
+    at = 0
+    for tag in _MINIMAX_TAGS.finditer(text):
+        between = text[at : tag.start()]
+        at = tag.end()
+        is_value = tag["end"] and not siblings[-1]
+        if MINIMAX_TAG in between or (between.strip() and not is_value):
+            return False
+        if tag["end"]:
+            if not names or names.pop() != tag["name"]:
+                return False
+            siblings.pop()
+            continue
+        if tag["name"] in siblings[-1] - {"item"} or len(names) > _NESTING_MAX:
+            return False
+        siblings[-1].add(tag["name"])
+        siblings.append(set())
+        names.append(tag["name"])
+    return not names and not text[at:].strip()

@@ -15,7 +15,8 @@ import pytest
 from meshmoe.chat.chat_body import ChatBody, ChatMessage
 from meshmoe.chat.chat_template import ChatImages, render_chat
 from meshmoe.chat.images import PreparedImage
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.chatting import ChattingService, chat_tokenizer
 from tests.api.serving import Served

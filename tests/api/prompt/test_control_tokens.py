@@ -14,7 +14,8 @@ from transformers import PreTrainedTokenizerFast
 from meshmoe.chat.chat_body import ChatBody
 from meshmoe.chat.chat_template import render_chat
 from meshmoe.chat.control_tokens import encode_escaped, without_escapes
-from meshmoe.chat.tools.model_formats import MessageReader, structural_tokens, tool_format_of
+from meshmoe.chat.tools.model_formats import structural_tokens, tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.engine.sampling.detokenizer import Detokenizer, special_tokens
 from meshmoe.lab.models.tiny import byte_tokenizer
 

@@ -16,7 +16,8 @@ from transformers import AddedToken
 
 from meshmoe.chat.chat_body import FunctionTool
 from meshmoe.chat.grammar import grammar, without_calls
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.chat.tools.schemas import closed, typed, without_annotations
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.chat.tools.format_samples import MARKS, together

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from meshmoe.chat.tools.model_formats import Part
+from meshmoe.chat.tools.parser import Part
 from meshmoe.chat.tools.schemas import typed
 
 ARGUMENTS = '{"city": "Oslo", "days": 3}'

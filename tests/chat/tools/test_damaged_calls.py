@@ -20,7 +20,8 @@ from meshmoe.api.prompt.request_body import decode_body
 from meshmoe.api.streaming import ChoiceEvent
 from meshmoe.chat.chat_body import ChatBody
 from meshmoe.chat.chat_template import render_chat
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.chatting import chat_tokenizer

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.chat.tools.partial_calls import arguments_object
 from tests.chat.tools.format_samples import MARKS
 

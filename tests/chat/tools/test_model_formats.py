@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from meshmoe.chat.tools import model_formats
-from meshmoe.chat.tools.model_formats import MessageReader
+from meshmoe.chat.tools.parser import MessageReader
 from tests.chat.tools.format_samples import ARGUMENTS, MARKS, OWN, SAID, TEXTS, THOUGHT, TOOLS, model, together
 from tests.variants import slow_except
 

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.chat.tools.partial_calls import arguments_object
 from tests.chat.tools.format_samples import MARKS, OWN, TEXTS, TOOLS, model
 
