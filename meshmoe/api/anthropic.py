@@ -39,7 +39,7 @@ from meshmoe.chat.chat_body import (
 )
 from meshmoe.chat.chat_template import has_assistant_prefill
 from meshmoe.chat.client_tools import anthropic_tool, require_skippable
-from meshmoe.chat.content import Content, ContentPart, attachments_of, images_in, text_of, with_attached
+from meshmoe.chat.content import AttachedImages, Content, ContentPart, attachments_of, images_in, text_of, with_attached
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import JsonSchemaFormat
 from meshmoe.chat.tools.parser import MessageReader, Part
@@ -69,14 +69,11 @@ class _TurnConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     effort: str | None = None
 
 
-class AnthropicMessage(msgspec.Struct, frozen=True):
+class AnthropicMessage(AttachedImages, frozen=True):
     """One message of the conversation. A system message may set the effort, and may last only for one turn."""
 
     role: Literal["user", "assistant", "system"]
     content: Content = ""
-    images: list[Any] | None = None
-    image: Any = None
-    image_url: Any = None
     clear_at: Literal["next_user_message", "never"] | None = None
     output_config: _TurnConfig | None = None
 
@@ -325,6 +322,20 @@ def _plain(said: AnthropicMessage, index: int, toolbox: _Toolbox) -> list[ChatMe
 type Json = dict[str, Any]
 
 
+def empty_message(model: str, prompt_tokens: int) -> Json:
+    """Return a new message, as the event ``message_start`` has it."""
+    return {
+        "id": f"msg_{secrets.token_hex(12)}",
+        "type": "message",
+        "role": "assistant",
+        "model": model,
+        "content": [],
+        "stop_reason": None,
+        "stop_sequence": None,
+        "usage": {"input_tokens": prompt_tokens, "output_tokens": 0},
+    }
+
+
 class MessagesDialect(Dialect):
     """Formats one response of the Messages API."""
 
@@ -341,16 +352,7 @@ class MessagesDialect(Dialect):
         self._begun = False
         self._partial: PartialCall | None = None
         """The call in the last block, if it is not complete yet."""
-        self._message: Json = {
-            "id": f"msg_{secrets.token_hex(12)}",
-            "type": "message",
-            "role": "assistant",
-            "model": model,
-            "content": [],
-            "stop_reason": None,
-            "stop_sequence": None,
-            "usage": {"input_tokens": prompt_tokens, "output_tokens": 0},
-        }
+        self._message = empty_message(model, prompt_tokens)
 
     def still(self) -> bytes:
         """Return a ping and an empty delta, because Claude Code gives up on a stream that has only pings."""

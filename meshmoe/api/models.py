@@ -19,7 +19,7 @@ import msgspec
 import trio
 from starlette.requests import Request
 
-from meshmoe.api.request_state import state_of
+from meshmoe.api.request_state import Lease, state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.errors import wrong
@@ -33,7 +33,6 @@ from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.served_model import ServedModel
-from meshmoe.status.schema import NodeStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
 
@@ -48,14 +47,7 @@ def registry_of(request: Request) -> ModelRegistry:
 
 
 async def offered_models(request: Request, *, searches: bool = True) -> list[ModelRow]:
-    """List the models that requests may name, the default one first. See `status_for_listing`."""
-    registry = registry_of(request)
-    rows = [row for row in list_models(await status_for_listing(request, searches=searches)) if row.is_offered]
-    return sorted(rows, key=lambda row: row.full_name != registry.default_name)
-
-
-async def status_for_listing(request: Request, *, searches: bool = True) -> NodeStatus:
-    """Return the node's status with its current models, for which it ``searches`` the disk again.
+    """List the models that requests may name, the default one first. If it ``searches``, it reads the disk again.
 
     The bundled test model cannot chat, so it is listed only if it has been asked for or if there is no other.
     """
@@ -63,8 +55,9 @@ async def status_for_listing(request: Request, *, searches: bool = True) -> Node
     if searches:
         await registry.refresh()
     local = registry.status() or await registry.bundled_status()
-    status: NodeStatus = request.app.state.service.status()
-    return msgspec.structs.replace(status, local_models=local)
+    status = msgspec.structs.replace(request.app.state.service.status(), local_models=local)
+    rows = [row for row in list_models(status) if row.is_offered]
+    return sorted(rows, key=lambda row: row.full_name != registry.default_name)
 
 
 async def modelfile_for(entry: CatalogEntry) -> Modelfile | None:
@@ -76,8 +69,13 @@ async def modelfile_for(entry: CatalogEntry) -> Modelfile | None:
 
 def selection_of(request: Request) -> Selection:
     """Return the model that a request names, without loading it."""
+    return _lease_of(request).selection
+
+
+def _lease_of(request: Request) -> Lease:
     lease = state_of(request).lease
-    return Selection(registry_of(request).mesh.model_name) if lease is None else lease.selection
+    assert lease is not None  # A handler that needs a model has a `model_route`.
+    return lease
 
 
 async def use_model(request: Request) -> ServedModel:
@@ -124,8 +122,8 @@ async def load_selected(request: Request) -> None:
 
 async def unload_selected(request: Request) -> None:
     """Unload the model that a request names once it is idle, unless it is the shared one and must stay loaded."""
-    if (lease := state_of(request).lease) is not None:
-        await registry_of(request).unload(lease.selection, lease.stack.aclose)  # It holds the shared model itself.
+    lease = _lease_of(request)
+    await registry_of(request).unload(lease.selection, lease.stack.aclose)  # It holds the shared model itself.
 
 
 async def _use(request: Request, kind: ModelKind) -> Any:
@@ -138,9 +136,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
         what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"
         raise RequestError(f"{what}: {advice}", param="model", code="model_not_supported")
     state = state_of(request)
-    lease = state.lease
-    if lease is None:
-        return registry.mesh.loaded()
+    lease = _lease_of(request)
     if state.model is None:
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
         using = registry.use(selection, keep_alive_s, lease.attempt)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from itertools import groupby
 from typing import Annotated, Any, Literal
 
@@ -30,7 +30,7 @@ from meshmoe.api.prompt.request_body import (
     schema_of,
 )
 from meshmoe.api.request_state import state_of
-from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, ollama_durations, respond
+from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, ollama_durations, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
     CalledTool,
@@ -41,7 +41,7 @@ from meshmoe.chat.chat_body import (
     Tool,
 )
 from meshmoe.chat.chat_template import has_assistant_prefill
-from meshmoe.chat.content import attachments_of, without_billing_line
+from meshmoe.chat.content import AttachedImages, attachments_of, without_billing_line
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFormat
@@ -66,18 +66,15 @@ class PastToolCall(msgspec.Struct, frozen=True):
     id: str | None = None
 
 
-class Message(msgspec.Struct, frozen=True):
+class Message(AttachedImages, frozen=True):
     """One message of a chat."""
 
     role: str
     content: str | None = None
     thinking: str | None = None
-    images: list[Any] | None = None
     tool_calls: list[PastToolCall] | None = None
     tool_name: str | None = None
     tool_call_id: str | None = None
-    image: Any = None
-    image_url: Any = None
 
 
 class Options(GenerationFields, kw_only=True):
@@ -162,27 +159,36 @@ async def generate(request: Request) -> ASGIApp:
 async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
     """Answer a request without a prompt, which is Ollama's way to load or unload a model."""
     selection = selection_of(request)
-    answer = _loaded(selection.name, body)
-    if _unloads(body):
+    unloads = re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(body.keep_alive)) is not None
+    answer = ollama_line(selection.name, is_chat=not isinstance(body, GenerateBody))
+    answer |= {"done": True, "done_reason": "unload" if unloads else "load"}
+    if unloads:
         await unload_selected(request)
     elif selection.is_mesh_model:
         (await use_model(request)).require_ready()
     else:
         await load_selected(request)
         if selection.kind == "generate":  # its context depends on the memory that was free
-            answer["context_length"] = model_of(request).context_tokens
+            answer["context_length"] = state_of(request).model.context_tokens
     meter = state_of(request).meter
     return JsonResponse(answer | ollama_durations(total=meter.total_s, load=meter.load_s))
 
 
-def _loaded(model: str, body: OllamaBody) -> dict[str, Any]:
-    text = {"response": ""} if isinstance(body, GenerateBody) else {"message": {"role": "assistant", "content": ""}}
-    about = {"model": model, "created_at": format_time(datetime.now(UTC).timestamp())}
-    return {**about, **text, "done": True, "done_reason": "unload" if _unloads(body) else "load"}
-
-
-def _unloads(body: OllamaBody) -> bool:
-    return re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(body.keep_alive)) is not None
+def ollama_line(model: str, *, is_chat: bool, parts: Sequence[Part] = ()) -> dict[str, Any]:
+    """Return a line of ``/api/chat`` or ``/api/generate`` with some output, or without any."""
+    text = "".join(part.content for part in parts)
+    thinking = "".join(part.reasoning for part in parts)
+    calls = [
+        {"id": call_id(), "function": {"name": part.call.name, "arguments": arguments_object(part.call.arguments)}}
+        for part in parts
+        if part.call is not None
+    ]
+    thought = {"thinking": thinking} if thinking else {}
+    about = {"model": model, "created_at": format_time(time.time())}
+    if not is_chat:
+        return {**about, "response": text, **thought}
+    called = {"tool_calls": calls} if calls else {}
+    return {**about, "message": {"role": "assistant", "content": text, **thought, **called}}
 
 
 async def _answer(
@@ -342,7 +348,6 @@ class OllamaDialect(Dialect):
         self._reader = reader
         self.check = OutputCheck()
         """Checks output that is passed on unparsed."""
-        self._whole_text = isinstance(body, GenerateBody)
         self._ids = list(prompt_ids)
         """All token ids so far, which ``/api/generate`` returns as ``context``."""
 
@@ -368,10 +373,6 @@ class OllamaDialect(Dialect):
         parts = self._read(tokens[0]) + self._finish(finishes[0])
         return {**self._end(parts, finishes[0]), **self._logprobs(tokens[0])}
 
-    def loaded(self) -> dict[str, Any]:
-        """Build the response to a request without a prompt, which asks to load or unload the model."""
-        return _loaded(self._service.model_name, self._body)
-
     def _logprobs(self, tokens: Sequence[TokenEvent]) -> dict[str, Any]:
         if not self._body.logprobs:
             return {}
@@ -392,19 +393,7 @@ class OllamaDialect(Dialect):
         return self._reader.finish(event.text, event.reason)
 
     def _said(self, parts: list[Part]) -> dict[str, Any]:
-        text = "".join(part.content for part in parts)
-        thinking = "".join(part.reasoning for part in parts)
-        calls = [
-            {"id": call_id(), "function": {"name": part.call.name, "arguments": arguments_object(part.call.arguments)}}
-            for part in parts
-            if part.call is not None
-        ]
-        thought = {"thinking": thinking} if thinking else {}
-        about = {"model": self._service.model_name, "created_at": format_time(datetime.now(UTC).timestamp())}
-        if self._whole_text:
-            return {**about, "response": text, **thought}
-        called = {"tool_calls": calls} if calls else {}
-        return {**about, "message": {"role": "assistant", "content": text, **thought, **called}}
+        return ollama_line(self._service.model_name, is_chat=not isinstance(self._body, GenerateBody), parts=parts)
 
     def _end(self, parts: list[Part], finish: FinishEvent) -> dict[str, Any]:
         stats = finish.stats

@@ -25,8 +25,8 @@ from meshmoe.api.ollama_models import BARE_PREFIX, NamedModel, license_for
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.errors import unsupported, wrong
-from meshmoe.chat.formats.go_templates import check_nesting
-from meshmoe.chat.formats.modelfile import PARAMETER_NAMES, can_translate, check_modelfile, modelfile_in, parameters_of
+from meshmoe.chat.formats.go_templates import check_nesting, jinja_of
+from meshmoe.chat.formats.modelfile import PARAMETER_NAMES, check_modelfile, modelfile_in, parameters_of
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError, MeshmoeError, RequestError
 from meshmoe.core.files import model_path
@@ -101,7 +101,7 @@ def _check_template(template: str) -> None:
         check_nesting(template)
     except NestingError as error:
         raise wrong("template", f"{error}: flatten it") from None
-    if not can_translate(template):
+    if jinja_of(template) is None:
         raise wrong("template", "it is not a Go template that meshmoe can translate: leave it out to keep the model's")
 
 
@@ -191,7 +191,7 @@ async def _source_of(request: Request, selection: Selection) -> CreatedModel:
     if entry is not None and entry.created is not None:
         return entry.created
     no_modelfile = Modelfile("", is_ollamas=False)
-    license_text = await license_for(request, selection)
+    license_text = await license_for(selection)
     if (entry := selection.entry) is not None:
         modelfile = await modelfile_for(entry) or no_modelfile
         name = entry.name

@@ -17,7 +17,6 @@ from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
-from meshmoe.api.streaming import model_of
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.formats.modelfile import (
@@ -86,7 +85,7 @@ async def _read_fields(request: Request, row: ModelRow, deadline_s: float) -> di
     current = Selection(registry.mesh.model_name)
     with suppress(MeshmoeError):  # it is still loading, on another node, or damaged
         if row.shared is not None and row.full_name == current.name and not registry.delays(current):
-            return _fields_of("generate", _mesh_card(service, model_of(request)))
+            return _fields_of("generate", _mesh_card(service, registry.mesh.loaded()))
         if digest not in _FIELDS_BY_DIGEST and trio.current_time() < deadline_s:
             is_current = row.shared is not None and row.full_name == current.name
             selection = current if is_current else registry.select_own(row.copies[0].name if row.copies else "")
@@ -164,7 +163,7 @@ def _details(family: str, file_format: str = "", parameters: str = "", quantizat
     }
 
 
-async def license_for(request: Request, selection: Selection) -> str:
+async def license_for(selection: Selection) -> str:
     """Return the text of a selected model's licenses, if this node has them."""
     entry = selection.preset
     if entry is None or entry.created is not None:
@@ -191,7 +190,7 @@ async def show(request: Request) -> JsonResponse:
         if own is not None and own.context_tokens:  # it is loaded, and its KV cache may hold less than its file allows
             card = card._replace(context_tokens=own.context_tokens)
     modelfile = modelfile_in(card.tokenizer) if selection.entry is None else selection.entry.modelfile
-    license_text = await license_for(request, selection)
+    license_text = await license_for(selection)
     return JsonResponse(
         {
             **({"license": license_text} if license_text else {}),

@@ -83,9 +83,9 @@ class Dialect(ABC):
     dropped = DroppedInput()
     service_tier: str | None = None
 
+    @abstractmethod
     def still(self) -> bytes:
-        """Return a keep-alive message. An API overrides the default, a comment, which event parsers would drop."""
-        return b": still at it\n\n"
+        """Return a keep-alive, which is an event without text."""
 
     @abstractmethod
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
@@ -102,12 +102,6 @@ class Dialect(ABC):
     @abstractmethod
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Any:
         """Build the body of a non-streaming response. Both arguments have one entry per generation."""
-
-
-def model_of(request: Request) -> ServedModel:
-    """Return the model that `meshmoe.api.models.use_model` has given a request, or else the mesh's."""
-    model: ServedModel | None = state_of(request).model
-    return model or request.app.state.models.mesh.loaded()
 
 
 def client_of(request: Request) -> str:
@@ -142,7 +136,7 @@ async def respond(
     _require_small(held_tokens, "send fewer prompts or choices, or lower logprobs")
     if stream:
         if (journal := state_of(request).journal) is not None:  # see `meshmoe.api.http.journal`
-            generations, dialect = await journal.attach(model_of(request), generations, dialect)
+            generations, dialect = await journal.attach(state_of(request).model, generations, dialect)
         return _AnswerStream(request, generations, dialect)
     tokens: list[list[TokenEvent]] = [[] for _ in generations]
     finishes: dict[int, FinishEvent] = {}
@@ -272,7 +266,7 @@ async def _run_choices(
     """
     sender, receiver = trio.open_memory_channel[ChoiceEvent](_EVENTS_WAITING_MAX)
     places = trio.CapacityLimiter(_GENERATIONS_AT_ONCE_MAX)
-    service = model_of(request)
+    service: ServedModel = state_of(request).model
     meter = state_of(request).meter
 
     async def run(index: int, generation: GenerationRequest, sender: trio.MemorySendChannel[ChoiceEvent]) -> None:

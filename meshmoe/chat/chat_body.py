@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
-from meshmoe.chat.content import Content, attachments_of, with_attached, with_audio
+from meshmoe.chat.content import AttachedImages, Content, attachments_of, with_attached, with_audio
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.chat.reasoning import ON, effort_of, sets_reasoning, switches_in
@@ -184,8 +184,8 @@ class CalledTool(msgspec.Struct, frozen=True):
         return CalledFunction(self.custom.name, {"input": self.custom.input})
 
 
-class ChatMessage(msgspec.Struct, frozen=True):
-    """One message of a chat.
+class ChatMessage(AttachedImages, frozen=True):
+    """One message of a chat. Attached images are moved to the end of ``content``.
 
     Attributes:
         role: The author's role.
@@ -197,9 +197,6 @@ class ChatMessage(msgspec.Struct, frozen=True):
         reasoning: Another common name for ``reasoning_content``.
         refusal: The assistant's refusal, given instead of an answer.
         function_call: A single call in OpenAI's deprecated format.
-        images: Images attached as in Ollama's API. They are moved to the end of ``content``.
-        image: A single attached image, as some clients send it.
-        image_url: Another name for ``image``.
         audio: A spoken answer of a hosted model. It is moved to the end of ``content``.
     """
 
@@ -212,9 +209,6 @@ class ChatMessage(msgspec.Struct, frozen=True):
     reasoning: str | None = None
     refusal: str | None = None
     function_call: CalledFunction | None = None
-    images: list[Any] | None = None
-    image: Any = None
-    image_url: Any = None
     audio: Any = None
 
     def __post_init__(self) -> None:
@@ -224,7 +218,7 @@ class ChatMessage(msgspec.Struct, frozen=True):
             msgspec.structs.force_setattr(self, "audio", None)
         if attached := attachments_of(self):
             msgspec.structs.force_setattr(self, "content", with_attached(self.content, attached))
-            for name in ("images", "image", "image_url"):
+            for name in AttachedImages.__struct_fields__:
                 msgspec.structs.force_setattr(self, name, None)
 
 

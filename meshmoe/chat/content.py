@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
+
+import msgspec
 
 from meshmoe.documents.data_urls import file_bytes, text_document
 from meshmoe.documents.document import UnreadableFileError
@@ -130,23 +132,21 @@ def unknown_type(content: Content | None) -> str | None:
     return None
 
 
-class HasAttachments(Protocol):
-    """A message of any API, with the fields in which clients attach images beside its content."""
+class AttachedImages(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields in which clients of every API attach images to a message, beside its content.
 
-    @property
-    def images(self) -> list[Any] | None:
-        """Several images."""
+    Attributes:
+        images: Several images, as in Ollama's API.
+        image: A single image.
+        image_url: Another name for ``image``.
+    """
 
-    @property
-    def image(self) -> Any:
-        """A single image."""
-
-    @property
-    def image_url(self) -> Any:
-        """Another name for `image`."""
+    images: list[Any] | None = None
+    image: Any = None
+    image_url: Any = None
 
 
-def attachments_of(message: HasAttachments) -> list[Any]:
+def attachments_of(message: AttachedImages) -> list[Any]:
     """Return the images that are attached to a message outside its content."""
     return [*(message.images or ()), *filter(_is_set, (message.image, message.image_url))]
 

@@ -15,7 +15,7 @@ import httpx2
 import msgspec
 
 from meshmoe.api.response_types import GenerationReport
-from meshmoe.core.errors import ConfigError, NoNodeError, raise_for, raise_if_error
+from meshmoe.core.errors import ConfigError, NoNodeError, raise_if_error
 from meshmoe.core.files import check_length, default_socket_path
 from meshmoe.status.schema import NodeStatus
 
@@ -105,15 +105,6 @@ class Answer:
         self.text += brought
         return brought
 
-    def require_whole(self) -> None:
-        """Check that the stream reached its end.
-
-        Raises:
-            NoNodeError: The stream ended early.
-        """
-        if self.report is None:
-            raise NoNodeError("the node ended the stream before the answer was complete")
-
 
 def body_of(path: str, asked: str | Sequence[Message], options: Options) -> dict[str, Any]:
     """Build a request body. Every request is streamed, so that the node notices when the client disconnects."""
@@ -128,17 +119,6 @@ def body_of(path: str, asked: str | Sequence[Message], options: Options) -> dict
         written = schema if isinstance(schema, dict) else msgspec.json.schema(schema)
         body["response_format"] = {"type": "json_schema", "json_schema": {"name": "answer", "schema": written}}
     return body
-
-
-def status_of(response: httpx2.Response) -> NodeStatus:
-    """Decode the node status in a response.
-
-    Raises:
-        MeshmoeError: The response is an error.
-    """
-    if not response.is_success:
-        raise_for(response.status_code, response.content)
-    return STATUS.decode(response.content)
 
 
 def event_of(line: str) -> dict[str, Any] | None:
@@ -168,19 +148,13 @@ class Endpoint(NamedTuple):
         return {"base_url": self.base_url, "headers": self.headers, "timeout": timeout}
 
     @property
-    def transport(self) -> dict[str, Any] | None:
-        """The keyword arguments for an httpx2 transport, or None for the default, which uses the environment's proxies.
-
-        Local and private addresses get their own transport, because a proxy cannot reach them.
-        """
-        if self.socket_path is not None:
-            return {"verify": NO_TLS, "uds": str(self.socket_path)}
+    def is_near(self) -> bool:
+        """Whether it has a local or a private address, which the environment's proxies cannot reach."""
         host = httpx2.URL(self.base_url).host
         try:
-            is_near = not ipaddress.ip_address(host).is_global
+            return not ipaddress.ip_address(host).is_global
         except ValueError:
-            is_near = "." not in host or host.endswith((".localhost", ".local"))
-        return {} if is_near else None
+            return "." not in host or host.endswith((".localhost", ".local"))
 
 
 def place_of(where: str | Path | None, api_key: str | None) -> Endpoint:

@@ -20,7 +20,6 @@ from meshmoe.client.answer import (
     Where,
     body_of,
     places_of,
-    status_of,
     translate_errors,
 )
 from meshmoe.client.failover import LEARN_S_MAX, Attempts, Directory, Nodes, Replay, client_options
@@ -260,7 +259,10 @@ class AsyncMesh:
             place, http = attempts.current
             try:
                 with translate_errors(place):
-                    status = status_of(await http.get("/mesh/status"))
+                    response = await http.get("/mesh/status")
+                    if not response.is_success:
+                        raise_for(response.status_code, response.content)
+                    status = STATUS.decode(response.content)
                 if attempts.current is self._directory.home:
                     await _learn(self._directory)
                 return status

@@ -29,17 +29,17 @@ def async_socket_transport(path: Path) -> httpx2.AsyncHTTPTransport:
 
 
 def transport_to(place: Endpoint) -> httpx2.HTTPTransport | None:
-    """Return the transport for an endpoint, or None for httpx2's default."""
+    """Return the transport for an endpoint, or None for httpx2's default, which uses the environment's proxies."""
     if place.socket_path is not None:
         return socket_transport(place.socket_path)
-    return None if place.transport is None else httpx2.HTTPTransport(**place.transport)
+    return httpx2.HTTPTransport() if place.is_near else None
 
 
 def async_transport_to(place: Endpoint) -> httpx2.AsyncHTTPTransport | None:
     """Like `transport_to`, for trio and asyncio."""
     if place.socket_path is not None:
         return async_socket_transport(place.socket_path)
-    return None if place.transport is None else httpx2.AsyncHTTPTransport(**place.transport)
+    return httpx2.AsyncHTTPTransport() if place.is_near else None
 
 
 class _PortTransport(httpx2.HTTPTransport):

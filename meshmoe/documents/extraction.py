@@ -68,11 +68,6 @@ class _Extractor:
 _extractor = RunVar[_Extractor | None]("extractor", default=None)
 
 
-async def document_text(data: bytes) -> str:
-    """Return the text of a PDF or Word file, as a model without vision gets it. See `read_document`."""
-    return (await read_document(data)).text
-
-
 async def read_document(data: bytes, images_max: int = 0) -> Document:
     """Read a PDF or Word file. Up to ``images_max`` of its pages without usable text become images.
 

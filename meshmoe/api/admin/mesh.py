@@ -34,7 +34,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import offered_models, registry_of
-from meshmoe.api.prompt.request_body import defaults_of, require_model
+from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching, while_wanted
 from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import resolve_settings
@@ -58,8 +58,8 @@ async def list_models(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models``. The one that ``default`` means comes first."""
     registry = registry_of(request)
     rows = await offered_models(request)
-    if not registry.has_only_unshared and not any(row.shared for row in rows):
-        require_model(registry.mesh, None)
+    if not (registry.has_only_unshared or registry.mesh.model_name or any(row.shared for row in rows)):
+        registry.mesh.require_ready()
     models = []
     for row in rows:
         models.append(_described(request, row))

@@ -17,8 +17,9 @@ import trio
 from starlette.types import Message, Send
 
 from meshmoe.api import streaming
+from meshmoe.api.anthropic import empty_message
 from meshmoe.api.errors import ClientGoneError, error_body
-from meshmoe.api.ollama_models import format_time
+from meshmoe.api.ollama import ollama_line
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, error_event
 from meshmoe.core.errors import cause
 from meshmoe.core.nesting import check_json, parse_json
@@ -75,16 +76,7 @@ class _MessagesPreamble(Preamble):
         events: list[Json] = []
         if not self._has_begun:
             self._has_begun = True
-            message: Json = {
-                "id": f"msg_{secrets.token_hex(12)}",
-                "type": "message",
-                "role": "assistant",
-                "model": self._model,
-                "content": [],
-                "stop_reason": None,
-                "stop_sequence": None,
-                "usage": {"input_tokens": 0, "output_tokens": 0},  # message_delta has the counts
-            }
+            message = empty_message(self._model, 0)  # message_delta has the counts
             events.append({"type": "message_start", "message": message})
             events.append({"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}})
         events.append({"type": "ping"})
@@ -115,9 +107,7 @@ class _OllamaPreamble(Preamble):
     streams_by_default = True
 
     def keep_alive(self) -> bytes:
-        about = {"model": self._model, "created_at": format_time(time.time())}
-        text: Json = {"message": {"role": "assistant", "content": ""}} if self.path == "/api/chat" else {"response": ""}
-        return encode_line({**about, **text, "done": False}) + b"\n"
+        return encode_line({**ollama_line(self._model, is_chat=self.path == "/api/chat"), "done": False}) + b"\n"
 
     def interlude(self) -> bytes:
         return self.keep_alive()

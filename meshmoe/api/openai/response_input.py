@@ -28,7 +28,7 @@ from meshmoe.chat.chat_body import (
     Tool,
     announcement,
 )
-from meshmoe.chat.content import Content, ContentPart, attachments_of, with_attached
+from meshmoe.chat.content import AttachedImages, Content, ContentPart, attachments_of, with_attached
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import JsonObjectFormat, JsonSchema, JsonSchemaFormat, TextFormat, TokensMax
 from meshmoe.chat.reasoning import effort_of
@@ -36,7 +36,7 @@ from meshmoe.chat.reasoning import effort_of
 type Json = dict[str, Any]
 
 
-class Item(msgspec.Struct, frozen=True, omit_defaults=True):
+class Item(AttachedImages, frozen=True, omit_defaults=True):
     """One item of the conversation, such as a message or a tool call. Its type decides which fields are set."""
 
     type: str | None = "message"
@@ -56,9 +56,6 @@ class Item(msgspec.Struct, frozen=True, omit_defaults=True):
     results: Any = None
     tools: Any = None
     result: Any = None
-    images: list[Any] | None = None
-    image: Any = None
-    image_url: Any = None
     status: Any = None
     actions: Any = None
     reasoning: Any = None

@@ -27,21 +27,11 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
-from meshmoe.library.matching import Copy, is_default, not_found, resolve
-from meshmoe.node.table.shared import SharedDriver
 
 
 async def read_request[Body: GenerationFields](request: Request, body_type: type[Body]) -> Body:
-    """Parse a request's body, and fill in the node's reasoning effort.
-
-    On a route that has not selected a model, the request must name the mesh's.
-
-    Raises:
-        RequestError: See `decode_body` and `require_model`.
-    """
+    """Parse a request's body, and fill in the node's reasoning effort. Raises as `decode_body`."""
     body = decode_body(await request.body(), body_type)
-    if state_of(request).lease is None:
-        require_model(request.app.state.models.mesh, body.model)
     return body.with_reasoning(defaults_of(request).reasoning) if isinstance(body, ChatFields) else body
 
 
@@ -50,20 +40,6 @@ def defaults_of(request: Request) -> RequestDefaults:
     own: RequestDefaults = request.app.state.service.defaults
     sent = state_of(request).defaults
     return own if sent is None else sent
-
-
-def require_model(service: SharedDriver, name: str | None) -> None:
-    """Check that ``name`` refers to the given model.
-
-    Raises:
-        RequestError: It names another model.
-        MeshmoeError: The node is starting and has no model yet.
-    """
-    if not service.model_name:
-        service.require_ready()
-    names = [Copy("mesh", one, digest=service.model_name) for one in (service.model_name, *service.model_aliases)]
-    if name and not is_default(name) and resolve(name, names) is None:
-        raise not_found(name, service.model_name)
 
 
 def decode_body[Body: GenerationFields](data: bytes, body_type: type[Body]) -> Body:

@@ -188,11 +188,6 @@ def has_ollamas_format(tokenizer: Any) -> bool:
     return modelfile is not None and bool(modelfile.renderer or (modelfile.template and not _files_template(tokenizer)))
 
 
-def can_translate(template: str) -> bool:
-    """Return whether a Go template uses only what meshmoe can translate."""
-    return jinja_of(template) is not None
-
-
 def parameters_of(modelfile: Modelfile) -> dict[str, Any]:
     """Return all parameters under Ollama's names, even those without an effect here. Raises `CheckpointError`."""
     return _decode(modelfile, "parameters", dict[str, Any])

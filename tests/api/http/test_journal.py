@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import AsyncExitStack
 from functools import partial
 from types import SimpleNamespace
 from weakref import WeakKeyDictionary
@@ -23,9 +24,10 @@ from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import completions
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import responses
-from meshmoe.api.request_state import STATE_KEY, RequestState
+from meshmoe.api.request_state import STATE_KEY, Lease, RequestState
 from meshmoe.chat.origin import originating
 from meshmoe.core.errors import NotReadyError, PeerError
+from meshmoe.node.local.directory import Selection
 from meshmoe.transport.messages import ResponseOrigin
 from tests.api.chatting import CHATML, ChattingService, chat_tokenizer
 
@@ -80,7 +82,9 @@ class Node(ChattingService):
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}
         scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
         scope[CALLER_KEY] = OWNER
-        scope[STATE_KEY] = RequestState(journal=Journal(ORIGIN, bytes(bridge.journal), identify))
+        lease = Lease(Selection(self.model_name), None, AsyncExitStack())
+        journal = Journal(ORIGIN, bytes(bridge.journal), identify)
+        scope[STATE_KEY] = RequestState(journal=journal, lease=lease, model=self)
         with self._power, originating(ORIGIN):
             response = await ROUTES[path][0](Request(scope, receive))
             await response(scope, receive, send)
