@@ -16,10 +16,9 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse
-from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import ask, call_id
 from meshmoe.api.prompt.chat_encoder import count_chat
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import use_encoder
 from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
 from meshmoe.chat.chat_body import (
@@ -133,21 +132,18 @@ class MessagesBody(ChatFields, kw_only=True):
 async def messages(request: Request) -> ASGIApp:
     """Answer ``POST /v1/messages``."""
     body = await read_request(request, MessagesBody)
-    service = await use_model(request)
-    service.require_ready()
+    encoder = await use_encoder(request)
     skipped_tools = sum(_function(tool) is None for tool in body.tools or ())
-    generations, (reader,) = await ask(
-        service, encoder_of(request, service), as_chat(body), skipped_tools=skipped_tools
-    )
-    dialect = MessagesDialect(service.model_name, body, reader, len(generations[0].prompt_ids))
+    generations, (reader,) = await ask(encoder, as_chat(body), skipped_tools=skipped_tools)
+    dialect = MessagesDialect(encoder.model.model_name, body, reader, len(generations[0].prompt_ids))
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
 async def count_tokens(request: Request) -> JsonResponse:
     """Answer ``POST /v1/messages/count_tokens``."""
     body = await read_request(request, MessagesBody)
-    service = await use_model(request)
-    return JsonResponse({"input_tokens": await count_chat(service, encoder_of(request, service), as_chat(body))})
+    encoder = await use_encoder(request, must_be_ready=False)
+    return JsonResponse({"input_tokens": await count_chat(encoder, as_chat(body))})
 
 
 _TOOL_CHANGES = ("tool_addition", "tool_removal")

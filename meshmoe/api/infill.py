@@ -21,15 +21,14 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.models import use_model
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import use_encoder
 from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
-from meshmoe.api.prompt.request_body import read_request, sampling_params
+from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import GenerationFields, TokensMax
-from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
+from meshmoe.engine.generation import FinishEvent, TokenEvent
 
 
 class InfillBody(GenerationFields, kw_only=True):
@@ -69,29 +68,17 @@ async def infill(request: Request) -> ASGIApp:
         raise unsupported("n_indent", "it cannot be combined with stream")
     if body.response_format is not None or (body.n or 1) > 1:
         raise unsupported("response_format" if body.response_format else "n", "use /v1/completions with suffix")
-    model = await use_model(request)
-    model.require_ready()
+    encoder = await use_encoder(request)
     prefix = body.input_prefix + (body.prompt or "")
-    encoder = encoder_of(request, model)
     files = body.input_extra or ()
     truncate = body.truncate is not False
-    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, files, param="model", truncate=truncate)
+    prompt = await infill_prompt(encoder, prefix, body.input_suffix, files, param="model", truncate=truncate)
     fields = with_stop_tokens(body, prompt.stop_token_ids)
     fields.repetition_penalty = body.repeat_penalty or body.repetition_penalty
     if body.n_predict is not None:
         fields.max_completion_tokens = body.n_predict or 1
-    params = sampling_params(
-        fields,
-        encoder.settings(fields),
-        copy=0,
-        room_tokens=model.context_tokens - len(prompt.ids),
-        logprobs=None,
-    )
-    dropped = DroppedInput(tokens=prompt.dropped_tokens)
-    generations = [
-        GenerationRequest(prompt_ids=prompt.ids, sampling=params, cache_salt=body.cache_salt or "", dropped=dropped)
-    ]
-    return await respond(request, generations, InfillDialect(model.model_name, body), stream=bool(body.stream))
+    generations = encoder.generations(fields, prompt.ids, dropped=DroppedInput(tokens=prompt.dropped_tokens))
+    return await respond(request, generations, InfillDialect(encoder.model.model_name, body), stream=bool(body.stream))
 
 
 class InfillDialect(Dialect):

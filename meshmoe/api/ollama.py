@@ -21,12 +21,11 @@ from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import load_selected, selection_of, unload_selected, use_model
 from meshmoe.api.ollama_models import format_time
 from meshmoe.api.openai.chat import ask, call_id, content_logprobs
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import PromptEncoder, use_encoder
 from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     output_check,
     read_request,
-    sampling_params,
     schema_of,
 )
 from meshmoe.api.request_state import state_of
@@ -50,7 +49,7 @@ from meshmoe.chat.reasoning import ON
 from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.parser import MessageReader, Part
 from meshmoe.chat.tools.partial_calls import arguments_object
-from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
+from meshmoe.engine.generation import FinishEvent, TokenEvent
 from meshmoe.node.served_model import ServedModel
 
 _API_DEFAULTS = {"repeat_last_n": REPEAT_LAST_N_DEFAULT}
@@ -138,14 +137,15 @@ async def generate(request: Request) -> ASGIApp:
         return await _fill_in(request, body, body.suffix)
     if not body.prompt and not body.images:
         return await _load_or_unload(request, body)
-    service = await use_model(request)
+    encoder = await use_encoder(request, must_be_ready=False)
+    service = encoder.model
     if body.images and (body.raw or not service.tokenizer.chat_template):
         why = "send the request without raw" if body.raw else "this model has none"
         raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
     # Ollama's own clients send every field in every request, so their empty suffix comes with an empty template.
     is_chat = body.template is not None or body.system or body.images or body.context or body.format
     at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
-    settings = encoder_of(request, service).settings(body)
+    settings = encoder.settings(body)
     is_bare = is_base_model(service.tokenizer) and not settings.messages and not body.images
     if body.prompt and (body.raw or at_end_of_file or is_bare):
         is_verbatim = body.raw or at_end_of_file or body.context
@@ -194,8 +194,8 @@ def ollama_line(model: str, *, is_chat: bool, parts: Sequence[Part] = ()) -> dic
 async def _answer(
     request: Request, body: OllamaBody, messages: list[ChatMessage], tools: Sequence[Tool] = ()
 ) -> ASGIApp:
-    service = await use_model(request)
-    service.require_ready()
+    encoder = await use_encoder(request)
+    service = encoder.model
     fields = body.for_chat() | _sampling(body)
     fields["reasoning_effort"] = fields["reasoning_effort"] or ON
     if has_ollamas_format(service.tokenizer):
@@ -210,11 +210,10 @@ async def _answer(
         top_logprobs=body.top_logprobs,
     )
     context = body.context if isinstance(body, GenerateBody) else None
-    encoder = encoder_of(request, service)
     encoder.api_defaults = _API_DEFAULTS
     encoder.keeps_system_first = isinstance(body, GenerateBody)
     truncate = body.truncate is not False
-    generations, (reader,) = await ask(service, encoder, asked, truncate=truncate, context=context or ())
+    generations, (reader,) = await ask(encoder, asked, truncate=truncate, context=context or ())
     asked_for = generations[0]
     shown = {place for one in generations[0].images for place in one.places}
     said = [token for at, token in enumerate(asked_for.prompt_ids) if at not in shown]
@@ -223,50 +222,44 @@ async def _answer(
 
 
 async def _continue(request: Request, body: GenerateBody, text: str) -> ASGIApp:
-    service = await use_model(request)
-    service.require_ready()
-    encoder = encoder_of(request, service)
-    begun = bool(body.context) or text.startswith(service.tokenizer.bos_token or "\0")
+    encoder = await use_encoder(request)
+    begun = bool(body.context) or text.startswith(encoder.model.tokenizer.bos_token or "\0")
     ids = await encoder.encode(text, special_tokens=not begun, param="prompt")
     if body.context:
         ids = encoder.check_ids([*body.context, *ids])
-    return await _complete(request, body, ids)
+    return await _complete(request, encoder, body, ids)
 
 
 async def _fill_in(request: Request, body: GenerateBody, suffix: str) -> ASGIApp:
     for name in ("images", "context", "raw"):
         if getattr(body, name):
             raise unsupported(name, "it cannot be combined with suffix")
-    service = await use_model(request)
-    service.require_ready()
-    encoder = encoder_of(request, service)
+    encoder = await use_encoder(request)
     truncate = body.truncate is not False
-    prompt = await infill_prompt(service, encoder, body.prompt or "", suffix, truncate=truncate)
-    return await _complete(request, body, *prompt)
+    prompt = await infill_prompt(encoder, body.prompt or "", suffix, truncate=truncate)
+    return await _complete(request, encoder, body, *prompt)
 
 
 async def _complete(
-    request: Request, body: GenerateBody, ids: tuple[int, ...], stops: Sequence[int] = (), dropped_tokens: int = 0
+    request: Request,
+    encoder: PromptEncoder,
+    body: GenerateBody,
+    ids: tuple[int, ...],
+    stops: Sequence[int] = (),
+    dropped_tokens: int = 0,
 ) -> ASGIApp:
-    service = await use_model(request)
     fields = with_stop_tokens(GenerationFields(**_sampling(body)), stops)
-    encoder = encoder_of(request, service)
     encoder.api_defaults = _API_DEFAULTS
     schema = schema_of(fields)
-    params = sampling_params(
+    generations = encoder.generations(
         fields,
-        encoder.settings(fields),
-        copy=0,
-        room_tokens=service.context_tokens - len(ids),
+        ids,
         logprobs=(body.top_logprobs or 0) if body.logprobs else None,
         grammar=None if schema is None else json.dumps(schema),
+        dropped=DroppedInput(tokens=dropped_tokens),
     )
-    dropped = DroppedInput(tokens=dropped_tokens)
-    generations = [
-        GenerationRequest(prompt_ids=ids, sampling=params, cache_salt=fields.cache_salt or "", dropped=dropped)
-    ]
-    dialect = OllamaDialect(service, body, None, ids)
-    dialect.check = output_check(fields, params)
+    dialect = OllamaDialect(encoder.model, body, None, ids)
+    dialect.check = output_check(fields, generations[0].sampling)
     return await respond(request, generations, dialect, stream=body.stream is not False)
 
 

@@ -19,15 +19,20 @@ from typing import Any
 import trio
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp
 
 from meshmoe.api.callers import Permission, caller_of
-from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer
+from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import registry_of
 from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
-from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
+from meshmoe.api.streaming import (
+    SILENCE_S_MAX,
+    ProgressLines,
+    progress_response,
+    while_wanted,
+)
+from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError
 from meshmoe.library.inventory import list_models
 from meshmoe.library.matching import NAME_CHARS_MAX, Match, is_among, is_default, resolve, without_host
 from meshmoe.library.places import copies_in, list_copies
@@ -38,6 +43,7 @@ from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.state.settings import NodeSettings
+from meshmoe.tasks import open_service_nursery
 
 _DOWNLOADS_MAX = 3
 """The most downloads at once. Each is a process that takes about 400 MB."""
@@ -100,7 +106,7 @@ async def pull(request: Request) -> ASGIApp:
         await _pull(request, wanted, note)
         return JsonResponse(_SUCCESS | warnings)
     _require_free(request, wanted)  # Once the stream has begun, a refusal has no status.
-    return _PullStream(request, wanted)
+    return progress_response(partial(_pull_with_progress, request, wanted))
 
 
 def _needs_no_download(asked: str, name: HubName, selection: Selection, registry: ModelRegistry) -> bool:
@@ -152,43 +158,28 @@ async def _pull(request: Request, name: str, report: Callable[[DownloadProgress]
     await registry_of(request).refresh()
 
 
-class _PullStream:
-    """The ASGI response that downloads a model and streams the progress."""
+async def _pull_with_progress(request: Request, name: str, lines: ProgressLines) -> None:
+    latest: dict[str, Any] = {"status": "pulling manifest"}
 
-    def __init__(self, request: Request, name: str) -> None:
-        self._request = request
-        self._name = name
-        self._latest: dict[str, Any] = {"status": "pulling manifest"}
+    async def report(progress: DownloadProgress) -> None:
+        nonlocal latest
+        # Ollama's clients draw one bar for each digest.
+        digest = sha256(f"{name} {progress.activity}".encode()).hexdigest()
+        counts = {"total": progress.total_bytes, "completed": progress.done_bytes}
+        latest = {"status": progress.activity}
+        if progress.activity == "fetching":
+            latest = {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **counts}
+        await lines.send_line(latest)
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        pieces = StreamedResponse(send, b"application/x-ndjson")
+    async def repeat_latest() -> None:
+        while True:
+            await lines.send_line(latest)
+            await trio.sleep(SILENCE_S_MAX)
 
-        async def report(progress: DownloadProgress) -> None:
-            # Ollama's clients draw one bar for each digest.
-            digest = sha256(f"{self._name} {progress.activity}".encode()).hexdigest()
-            counts = {"total": progress.total_bytes, "completed": progress.done_bytes}
-            self._latest = {"status": progress.activity}
-            if progress.activity == "fetching":
-                self._latest = {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **counts}
-            await pieces.send(encode_line(self._latest) + b"\n")
-
-        async def repeat_latest() -> None:
-            while True:
-                await pieces.send(encode_line(self._latest) + b"\n")
-                await trio.sleep(SILENCE_S_MAX)
-
-        last = _SUCCESS
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(repeat_latest)
-                await _pull(self._request, self._name, report)
-                nursery.cancel_scope.cancel()
-        except Exception as group:
-            error = cause(group)
-            if isinstance(error, ClientGoneError) or not pieces.started:
-                raise error from None
-            last = {"error": error_answer(error).error.message}
-        await pieces.send(encode_line(last) + b"\n", more=False)
+    async with open_service_nursery() as nursery:
+        nursery.start_soon(repeat_latest)
+        await _pull(request, name, report)
+    await lines.send_line(_SUCCESS, more=False)
 
 
 async def delete(request: Request) -> Response:

@@ -256,6 +256,30 @@ class StreamedResponse:
                 self._sending.release()
 
 
+class ProgressLines(StreamedResponse):
+    """A response of newline-delimited JSON."""
+
+    async def send_line(self, content: Any, *, more: bool = True) -> None:
+        """Send one line. It is the last one if ``more`` is false."""
+        await self.send(encode_line(content) + b"\n", more=more)
+
+
+def progress_response(act: Callable[[ProgressLines], Awaitable[None]]) -> ASGIApp:
+    """Return a response that calls ``act``. An error after its first line becomes the last one."""
+
+    async def run(scope: Scope, _receive: Receive, send: Send) -> None:
+        lines = ProgressLines(send, b"application/x-ndjson")
+        try:
+            await act(lines)
+        except Exception as group:
+            error = cause(group)
+            if isinstance(error, ClientGoneError) or not lines.started:
+                raise error from None
+            await lines.send_line(error_body(error, scope["path"]), more=False)
+
+    return run
+
+
 @asynccontextmanager
 async def _run_choices(
     request: Request, generations: Sequence[GenerationRequest]

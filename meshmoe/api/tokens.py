@@ -6,8 +6,7 @@ import msgspec
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import use_model
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import use_encoder
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.chat.control_tokens import encode_escaped, said
 from meshmoe.chat.errors import wrong
@@ -41,11 +40,11 @@ async def tokenize(request: Request) -> JsonResponse:
         raise wrong("with_pieces", "it is not supported; /v1/completions with echo and logprobs names the tokens")
     if len(body.content) > _CONTENT_CHARS_MAX:
         raise wrong("content", f"at most {_CONTENT_CHARS_MAX} characters; send the text in parts")
-    model = await use_model(request)
-    tokenizer = model.tokenizer
+    encoder = await use_encoder(request, must_be_ready=False)
+    tokenizer = encoder.model.tokenizer
 
     def encode() -> list[int]:
         text = body.content if body.parse_special else said(tokenizer, body.content, "system")
         return encode_escaped(tokenizer, text, special_tokens=body.add_special)
 
-    return JsonResponse({"tokens": await encoder_of(request, model).tokenizing(encode, len(body.content))})
+    return JsonResponse({"tokens": await encoder.tokenizing(encode, len(body.content))})

@@ -35,10 +35,18 @@ from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import offered_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of
-from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching, while_wanted
+from meshmoe.api.streaming import (
+    Dialect,
+    ProgressLines,
+    StreamedResponse,
+    encode_event,
+    progress_response,
+    watching,
+    while_wanted,
+)
 from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import resolve_settings
-from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
+from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
@@ -52,6 +60,7 @@ from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
 from meshmoe.status.findings import with_findings
 from meshmoe.status.schema import LeaveProgress, LocalModelStatus, NodeStatus
+from meshmoe.tasks import open_service_nursery
 
 
 async def list_models(request: Request) -> JsonResponse:
@@ -182,20 +191,13 @@ async def mesh_restart(request: Request) -> ASGIApp:
 
 
 def _departure(depart: Callable[[], AbstractAsyncContextManager[AsyncIterator[LeaveProgress]]]) -> ASGIApp:
-    async def leave(scope: Scope, receive: Receive, send: Send) -> None:
-        pieces = StreamedResponse(send, b"application/x-ndjson")
-        try:
-            async with depart() as progress:
-                async for step in progress:
-                    await pieces.send(encode_line(step) + b"\n")
-                await pieces.send(b'{"done":true}\n', more=False)
-        except Exception as group:
-            error = cause(group)
-            if not pieces.started:
-                raise error from None
-            await pieces.send(encode_line(error_answer(error)) + b"\n", more=False)
+    async def leave(lines: ProgressLines) -> None:
+        async with depart() as progress:
+            async for step in progress:
+                await lines.send_line(step)
+            await lines.send_line({"done": True}, more=False)
 
-    return leave
+    return progress_response(leave)
 
 
 _LIFETIME_S_MAX = 10 * 365 * 24 * 3600
@@ -324,28 +326,19 @@ async def mesh_model(request: Request) -> ASGIApp:
     elif asked:
         _require_uncreated(resolve(asked, await registry_of(request).shareable(), Match.FULL))
 
-    async def switch(scope: Scope, receive: Receive, send: Send) -> None:
-        pieces = StreamedResponse(send, b"application/x-ndjson")
+    async def report(lines: ProgressLines) -> None:
+        while True:
+            await trio.sleep(_PROGRESS_S)
+            if (status := commands.status()) is not None:
+                await lines.send_line(status)
 
-        async def report() -> None:
-            while True:
-                await trio.sleep(_PROGRESS_S)
-                if (status := commands.status()) is not None:
-                    with trio.CancelScope(shield=True, deadline=trio.current_time() + 5):  # keep lines whole
-                        await pieces.send(encode_line(status) + b"\n")
+    async def switch(lines: ProgressLines) -> None:
+        async with watching(request), open_service_nursery() as nursery:
+            nursery.start_soon(report, lines)
+            name, switched = await commands.use(wanted, forced=body.force, may_sleep=body.may_sleep, asked=asked)
+        await lines.send_line({"done": True, "model": name, "switched": switched}, more=False)
 
-        try:
-            async with watching(request), trio.open_nursery() as nursery:
-                nursery.start_soon(report)
-                name, switched = await commands.use(wanted, forced=body.force, may_sleep=body.may_sleep, asked=asked)
-                nursery.cancel_scope.cancel()
-            await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
-        except Exception as group:
-            if not pieces.started:
-                raise cause(group) from None
-            await pieces.send(encode_line(error_answer(cause(group))) + b"\n", more=False)
-
-    return switch
+    return progress_response(switch)
 
 
 async def _model_to_share(request: Request, name: str) -> tuple[Path | ModelRef, str]:

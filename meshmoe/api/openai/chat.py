@@ -17,14 +17,12 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.models import use_model
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
 from meshmoe.api.prompt.chat_encoder import encode_chat
-from meshmoe.api.prompt.encoder import PromptEncoder, encoder_of
+from meshmoe.api.prompt.encoder import PromptEncoder, use_encoder
 from meshmoe.api.prompt.request_body import (
     output_check,
     read_request,
-    sampling_params,
     schema_of,
 )
 from meshmoe.api.response_types import (
@@ -60,7 +58,6 @@ from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, with
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.engine.sampling.detokenizer import special_tokens, token_text
-from meshmoe.node.served_model import ServedModel
 
 _ID_CHARS = string.ascii_letters + string.digits
 
@@ -85,23 +82,21 @@ async def chat_completions(request: Request) -> ASGIApp:
     if body.top_logprobs and not body.logprobs:
         raise RequestError("top_logprobs needs logprobs: true", param="top_logprobs", code="invalid_value")
     body = replace(body, **body.for_chat())
-    service = await use_model(request)
-    service.require_ready()
-    generations, readers = await ask(service, encoder_of(request, service), body)
+    encoder = await use_encoder(request)
+    generations, readers = await ask(encoder, body)
     logprobs = bool(body.logprobs)
     token_ids = body.meshmoe is not None and body.meshmoe.token_ids
     custom = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
     shapes = [
-        ChatShape(index, service.tokenizer, reader, custom, logprobs=logprobs, token_ids=token_ids)
+        ChatShape(index, encoder.model.tokenizer, reader, custom, logprobs=logprobs, token_ids=token_ids)
         for index, reader in enumerate(readers)
     ]
     kind = "chat.completion.chunk" if body.stream else "chat.completion"
-    dialect = ChoicesDialect(service, body, kind, "chatcmpl", shapes, len(generations[0].prompt_ids))
+    dialect = ChoicesDialect(encoder.model, body, kind, "chatcmpl", shapes, len(generations[0].prompt_ids))
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
 async def ask(
-    service: ServedModel,
     encoder: PromptEncoder,
     body: ChatBody,
     *,
@@ -116,9 +111,10 @@ async def ask(
     Raises:
         RequestError: The request cannot be served as it is. The error names the field.
     """
-    tokenizer = service.tokenizer
+    vision = encoder.model.vision
+    tokenizer = encoder.model.tokenizer
     body = settled(body)
-    prompt, ids = await encode_chat(service, encoder, body, truncate, context)
+    prompt, ids = await encode_chat(encoder, body, truncate, context)
     form = tool_format_of(tokenizer)
     own_template = getattr(tokenizer, "response_template", None) is not None
     tools = offered(body)
@@ -142,27 +138,16 @@ async def ask(
     if follows is None and forbidden and not callable_tools and form is not None:
         follows = without_calls(tokenizer, form, without_escapes(prompt.opening))
     opening = without_escapes(prompt.text if own_template else prompt.opening)
-    settings = encoder.settings(body)
-    generations = [
-        GenerationRequest(
-            prompt_ids=ids,
-            sampling=sampling_params(
-                body,
-                settings,
-                copy=copy,
-                room_tokens=service.context_tokens - len(ids),
-                logprobs=(body.top_logprobs or 0) if body.logprobs else None,
-                template_stops=prompt.stops,
-                grammar=follows,
-            ),
-            progress=bool(body.return_progress),
-            cache_salt=body.cache_salt or "",
-            dropped=replace(prompt.dropped, tools=skipped_tools),
-        )
-        for copy in range(body.n or 1)
-    ]
-    if prompt.images and service.vision is not None:
-        generations = [service.vision.place(each, prompt.images) for each in generations]
+    generations = encoder.generations(
+        body,
+        ids,
+        logprobs=(body.top_logprobs or 0) if body.logprobs else None,
+        grammar=follows,
+        template_stops=prompt.stops,
+        dropped=replace(prompt.dropped, tools=skipped_tools),
+    )
+    if prompt.images and vision is not None:
+        generations = [vision.place(each, prompt.images) for each in generations]
     hide = body.skip_special_tokens is not False
     marks = structural_tokens(tokenizer, form, generations[0].sampling.stop) if hide else ()
     if marks:

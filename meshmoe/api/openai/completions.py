@@ -22,14 +22,12 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from meshmoe.api.models import use_model
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import use_encoder
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     listed_prompts,
     output_check,
     read_request,
-    sampling_params,
     schema_of,
 )
 from meshmoe.api.response_types import (
@@ -85,14 +83,14 @@ async def completions(request: Request) -> ASGIApp:
     scores_prompt = bool(body.echo) and body.logprobs is not None
     if scores_prompt and body.suffix:
         raise unsupported("suffix", "it cannot be combined with both echo and logprobs")
-    service = await use_model(request)
-    service.require_ready()
-    encoder = encoder_of(request, service)
+    encoder = await use_encoder(request)
+    service = encoder.model
     prompts = listed_prompts(body.prompt, "prompt", "invalid_type")
     copies = body.n or 1
     encoder.api_defaults = {"max_tokens": _MAX_TOKENS_DEFAULT}
     only_scores = scores_prompt and body.tokens_max == 0
-    settings = encoder.settings(replace(body, max_completion_tokens=1) if only_scores else body)
+    if only_scores:
+        body = replace(body, max_completion_tokens=1)
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
             f"{len(prompts)} prompts with {copies} choices each are more than the limit of {CHOICES_MAX} sequences",
@@ -101,6 +99,7 @@ async def completions(request: Request) -> ASGIApp:
         )
     token_ids = body.meshmoe is not None and body.meshmoe.token_ids
     schema = schema_of(body)
+    grammar = None if schema is None else json.dumps(schema)
     generations: list[GenerationRequest] = []
     shapes: list[ChoiceShape] = []
     prompt_tokens = 0
@@ -109,7 +108,7 @@ async def completions(request: Request) -> ASGIApp:
         if body.suffix:
             if not isinstance(prompt, str):
                 raise unsupported("suffix", "it needs a prompt that is text, not token ids")
-            ids, stops, _ = await infill_prompt(service, encoder, prompt, body.suffix)
+            ids, stops, _ = await infill_prompt(encoder, prompt, body.suffix)
             text = prompt
             fields = with_stop_tokens(body, stops)
         elif isinstance(prompt, str):
@@ -120,24 +119,9 @@ async def completions(request: Request) -> ASGIApp:
             text = str(service.tokenizer.decode(ids)) if body.echo else ""
             await trio.lowlevel.checkpoint()
         prompt_tokens += len(ids)
-        for copy in range(copies):
-            params = sampling_params(
-                fields,
-                settings,
-                copy=copy,
-                room_tokens=service.context_tokens - len(ids),
-                logprobs=body.logprobs,
-                grammar=None if schema is None else json.dumps(schema),
-            )
-            generations.append(
-                GenerationRequest(
-                    prompt_ids=ids,
-                    sampling=replace(params, max_tokens=0) if only_scores else params,
-                    progress=bool(body.return_progress),
-                    cache_salt=body.cache_salt or "",
-                    scores_prompt=scores_prompt,
-                )
-            )
+        for generation in encoder.generations(fields, ids, logprobs=body.logprobs, grammar=grammar):
+            sampling = replace(generation.sampling, max_tokens=0) if only_scores else generation.sampling
+            generations.append(replace(generation, sampling=sampling, scores_prompt=scores_prompt))
             shapes.append(
                 CompletionShape(
                     len(shapes),
@@ -146,7 +130,7 @@ async def completions(request: Request) -> ASGIApp:
                     logprobs=body.logprobs,
                     token_ids=token_ids,
                     scores_prompt=scores_prompt,
-                    check=output_check(body, params),
+                    check=output_check(body, sampling),
                 )
             )
     dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)

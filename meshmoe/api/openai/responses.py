@@ -13,19 +13,17 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import ask
 from meshmoe.api.openai.response_dialect import ResponsesDialect
 from meshmoe.api.openai.response_input import Item, ResponsesBody, as_chat, conversation, with_found_tools
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.response_tools import functions_of
 from meshmoe.api.prompt.chat_encoder import count_chat
-from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.encoder import PromptEncoder, use_encoder
 from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import respond
 from meshmoe.core.errors import RequestError
-from meshmoe.node.served_model import ServedModel
 
 type _Json = dict[str, Any]
 
@@ -36,25 +34,24 @@ _LIMIT_MAX = 100
 
 async def responses(request: Request) -> ASGIApp:
     """Answer ``POST /v1/responses``."""
-    body, items, service = await _asked(request)
+    body, items, encoder = await _asked(request)
     chat = as_chat(body, items)
-    encoder = encoder_of(request, service)
     skipped_tools = sum(not functions_of([tool]) for tool in body.tools or ())
     truncate = body.truncation == "auto"
-    generations, (reader,) = await ask(service, encoder, chat, truncate=truncate, skipped_tools=skipped_tools)
+    generations, (reader,) = await ask(encoder, chat, truncate=truncate, skipped_tools=skipped_tools)
     response_id = state_of(request).response_id
     sampling = encoder.settings(chat).sampling  # the response reports what was used
     body = replace(with_found_tools(body, items), temperature=sampling.get("temperature"), top_p=sampling.get("top_p"))
     store = store_of(request) if state_of(request).forwarded is None else None
-    dialect = ResponsesDialect(service.model_name, body, items, reader, store, response_id)
+    dialect = ResponsesDialect(encoder.model.model_name, body, items, reader, store, response_id)
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
 async def input_tokens(request: Request) -> JsonResponse:
     """Answer ``POST /v1/responses/input_tokens``."""
-    body, items, service = await _asked(request)
+    body, items, encoder = await _asked(request)
     chat = as_chat(body, items)
-    count = await count_chat(service, encoder_of(request, service), chat, truncate=body.truncation == "auto")
+    count = await count_chat(encoder, chat, truncate=body.truncation == "auto")
     return JsonResponse({"object": "response.input_tokens", "input_tokens": count})
 
 
@@ -64,13 +61,12 @@ def store_of(request: Request) -> ResponseStore:
     return store.of(caller_of(request).id)
 
 
-async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], ServedModel]:
+async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], PromptEncoder]:
     body = await read_request(request, ResponsesBody)
-    service = await use_model(request)
-    service.require_ready()
+    encoder = await use_encoder(request)
     if state_of(request).forwarded is not None and isinstance(body.input, list):  # It is the whole conversation.
-        return body, body.input, service
-    return body, conversation(body, store_of(request)), service
+        return body, body.input, encoder
+    return body, conversation(body, store_of(request)), encoder
 
 
 async def stored_response(request: Request) -> Response:

@@ -35,13 +35,12 @@ _PREVIOUS_ANSWER = "what was said before"
 
 
 async def encode_chat(
-    service: ServedModel, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
+    encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
 ) -> tuple[Prompt, tuple[int, ...]]:
     """Return a chat's prompt as text and as token ids.
 
     Args:
-        service: The model.
-        encoder: The node's prompt encoder.
+        encoder: The model's prompt encoder.
         body: The chat.
         truncate: Whether to drop the oldest turns if the chat does not fit into the context. System messages stay.
         context: Token ids of an earlier conversation that the chat continues.
@@ -49,8 +48,9 @@ async def encode_chat(
     Raises:
         RequestError: The chat cannot be represented for this model, or does not fit into the context.
     """
+    service = encoder.model
     if not context:
-        body = replace(body, messages=_with_defaults(service, encoder, body))
+        body = replace(body, messages=_with_defaults(encoder, body))
     new = new_messages(body.messages)
     has_vision = service.vision is not None and not service.vision.unsupported_reason
     page_images = page_images_max(service.context_tokens) if has_vision else 0
@@ -97,7 +97,7 @@ async def encode_chat(
     return await encode_from(turns[_stable_cut(low, len(turns))])
 
 
-def _with_defaults(service: ServedModel, encoder: PromptEncoder, body: ChatBody) -> list[ChatMessage]:
+def _with_defaults(encoder: PromptEncoder, body: ChatBody) -> list[ChatMessage]:
     """Begin a chat with the default system prompt if it has none, and with the messages of the model's Modelfile.
 
     Ollama puts those before the chat's own system prompt, which most of its templates then move to the front. A
@@ -110,20 +110,20 @@ def _with_defaults(service: ServedModel, encoder: PromptEncoder, body: ChatBody)
     default = [ChatMessage("system", settings.system_prompt)] if settings.system_prompt and not has_system else []
     examples = [ChatMessage(*message) for message in settings.messages]
     at = 0
-    if encoder.keeps_system_first or not is_own_template(template_of(service.tokenizer)):
+    if encoder.keeps_system_first or not is_own_template(template_of(encoder.model.tokenizer)):
         at = [*is_system, False].index(False)
     return [*default, *messages[:at], *examples, *messages[at:]]
 
 
-async def count_chat(service: ServedModel, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False) -> int:
+async def count_chat(encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False) -> int:
     """Return the number of tokens in a chat's prompt, even if it exceeds the context. See `encode_chat`."""
     body = settled(body)
     if truncate:
         with suppress(RequestError):  # if no cut fits, the client learns the full length
-            _, ids = await encode_chat(service, encoder, body, True, ())
+            _, ids = await encode_chat(encoder, body, True, ())
             return len(ids)
     encoder.counts_only = True
-    _, ids = await encode_chat(service, encoder, body, False, ())
+    _, ids = await encode_chat(encoder, body, False, ())
     return len(ids)
 
 

@@ -12,14 +12,17 @@ from weakref import WeakKeyDictionary
 import trio
 from starlette.requests import Request
 
-from meshmoe.api.prompt.request_body import defaults_of
+from meshmoe.api.models import use_model
+from meshmoe.api.prompt.request_body import defaults_of, sampling_params
 from meshmoe.api.request_state import MEMORY_KEY, state_of
 from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import context_exceeded, wrong
 from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import Settings, resolve_settings
 from meshmoe.core.errors import RequestError
+from meshmoe.engine.generation import GenerationRequest
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.request_memory import RequestLease
 
@@ -48,10 +51,16 @@ class TokenizerState:
     token_chars_max: int | None = None
 
 
-def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
-    """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
+async def use_encoder(request: Request, *, must_be_ready: bool = True) -> PromptEncoder:
+    """Load the model that a request names, and return an encoder for its prompts. Raises as `use_model`.
+
+    Unless it ``must_be_ready``, the model may be unable to generate, as when experts are missing.
+    """
+    model = await use_model(request)
+    if must_be_ready:
+        model.require_ready()
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
-    loaded = state_of(request).model or model  # its tokenizer's vocabulary serves all Modelfiles
+    loaded = state_of(request).model  # its tokenizer's vocabulary serves all Modelfiles
     encoder = PromptEncoder(model, states.setdefault(loaded.tokenizer, TokenizerState()))
     encoder.follows_urls = state_of(request).forwarded is None
     encoder.memory = request.scope.get(MEMORY_KEY)
@@ -63,6 +72,7 @@ class PromptEncoder:
     """Tokenizes the prompts of one model, one at a time.
 
     Attributes:
+        model: The model.
         follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
             own clients, and not for those of a peer that forwards a request.
         counts_only: Whether prompts are only counted, so that they need not fit into the context.
@@ -79,14 +89,45 @@ class PromptEncoder:
     follows_urls = True
     counts_only = False
 
-    def __init__(self, service: ServedModel, shared: TokenizerState | None = None) -> None:
-        self._service = service
+    def __init__(self, model: ServedModel, shared: TokenizerState | None = None) -> None:
+        self.model = model
         self._shared = shared or TokenizerState()
         self._one_at_a_time = self._shared.one_at_a_time
 
     def settings(self, asked: GenerationFields) -> Settings:
         """Resolve the settings of a request to this model."""
-        return resolve_settings(asked, self.node_defaults, self._service, self.api_defaults)
+        return resolve_settings(asked, self.node_defaults, self.model, self.api_defaults)
+
+    def generations(
+        self,
+        body: GenerationFields,
+        ids: tuple[int, ...],
+        *,
+        logprobs: int | None = None,
+        grammar: str | None = None,
+        template_stops: tuple[str, ...] = (),
+        dropped: DroppedInput | None = None,
+    ) -> list[GenerationRequest]:
+        """Build the engine's request for each of the ``n`` choices of a prompt. See `sampling_params`."""
+        sampling = partial(
+            sampling_params,
+            body,
+            self.settings(body),
+            room_tokens=self.model.context_tokens - len(ids),
+            logprobs=logprobs,
+            template_stops=template_stops,
+            grammar=grammar,
+        )
+        return [
+            GenerationRequest(
+                prompt_ids=ids,
+                sampling=sampling(copy=copy),
+                progress=bool(body.return_progress),
+                cache_salt=body.cache_salt or "",
+                dropped=dropped or DroppedInput(),
+            )
+            for copy in range(body.n or 1)
+        ]
 
     async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
         """Return the token ids of ``text``.
@@ -100,9 +141,9 @@ class PromptEncoder:
         Raises:
             RequestError: The prompt does not fit into the context.
         """
-        tokenizer = self._service.tokenizer
+        tokenizer = self.model.tokenizer
 
-        if len(text) > max(_TEXT_INLINE_CHARS_MAX, self._service.context_tokens):  # Listing a vocabulary takes a while.
+        if len(text) > max(_TEXT_INLINE_CHARS_MAX, self.model.context_tokens):  # Listing a vocabulary takes a while.
             check = partial(self._require_plausible, tokenizer, len(text), param)
             await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=self._one_at_a_time)
 
@@ -127,7 +168,7 @@ class PromptEncoder:
         """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""
         if self.counts_only and length_chars <= _COUNTED_CHARS_MAX:
             return
-        context = self._service.context_tokens
+        context = self.model.context_tokens
         if self._shared.token_chars_max is None:
             self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
         token_chars_max = self._shared.token_chars_max
@@ -142,7 +183,7 @@ class PromptEncoder:
             RequestError: One of them is outside the vocabulary, or they do not fit into the context.
         """
         self._require_fit(token_ids, "prompt")
-        vocabulary = self._service.vocabulary_size
+        vocabulary = self.model.vocabulary_size
         if token_ids:
             for token_id in (min(token_ids), max(token_ids)):
                 if not 0 <= token_id < vocabulary:
@@ -155,10 +196,10 @@ class PromptEncoder:
         Raises:
             RequestError: It is too long; the message says by how much.
         """
-        context = self._service.context_tokens
+        context = self.model.context_tokens
         length = len(token_ids)
         if length >= context:
-            is_limited = getattr(self._service, "context_is_limited", False)
+            is_limited = getattr(self.model, "context_is_limited", False)
             advice = ", or give the node a larger --context (for a local model, more memory)" if is_limited else ""
             why = f"{_subject(param)} {length} tokens: shorten it by at least {length - context + 1}{advice}"
             raise context_exceeded(param, context, f"of which at least 1 is for the answer; {why}")
@@ -167,7 +208,7 @@ class PromptEncoder:
         """Replace an empty prompt with the BOS token, or with EOS if the model has no BOS."""
         if token_ids:
             return token_ids
-        tokenizer: Any = self._service.tokenizer
+        tokenizer: Any = self.model.tokenizer
         start = tokenizer.bos_token_id if tokenizer.bos_token_id is not None else tokenizer.eos_token_id
         if start is None:
             raise RequestError("the prompt is empty, and this model has no token to begin with", param="prompt")

@@ -17,7 +17,6 @@ from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.chat.errors import context_exceeded, unsupported
 from meshmoe.chat.fields import GenerationFields
-from meshmoe.node.served_model import ServedModel
 
 
 class ContextFile(msgspec.Struct, frozen=True):
@@ -85,7 +84,6 @@ def _format_of(added: dict[str, int]) -> tuple[str, ...] | None:
 
 
 async def infill_prompt(
-    model: ServedModel,
     encoder: PromptEncoder,
     prefix: str,
     suffix: str,
@@ -97,8 +95,7 @@ async def infill_prompt(
     """Build the prompt that asks for the text between ``prefix`` and ``suffix``.
 
     Args:
-        model: The model.
-        encoder: Its prompt encoder.
+        encoder: The model's prompt encoder.
         prefix: The text before the cursor.
         suffix: The text after it.
         files: Context from other files, which goes first.
@@ -108,6 +105,7 @@ async def infill_prompt(
     Raises:
         RequestError: The model has no fill-in-the-middle tokens, or the prompt does not fit into its context.
     """
+    model = encoder.model
     tokenizer = model.tokenizer
     ids_of = _markers(model.tokenizer)
     parts = _format_of(ids_of)

@@ -238,7 +238,7 @@ def assert_same_prompts(ollama, name, chats, **modelfile):
 
     def compare(chat, route, **request):
         body = ChatBody(messages=[ChatMessage(**message) for message in chat])
-        ours, _ = trio.run(encode_chat, service, encoder, body, False, ())
+        ours, _ = trio.run(encode_chat, encoder, body, False, ())
         answer = ollama.post(
             route, model="derived", options=OPTIONS, _debug_render_only=True, truncate=False, **request
         )
