@@ -1,4 +1,4 @@
-"""Who has sent a request, and what they may do. `meshmoe.api.http.permissions` says what each route needs."""
+"""Who has sent a request, and what they may do. `meshmoe.api.http.app` says what each route needs."""
 
 from __future__ import annotations
 

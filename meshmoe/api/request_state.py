@@ -18,6 +18,9 @@ from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.metering import RequestMeter
 from meshmoe.transport.messages import RequestHead, ResponseOrigin
 
+BODY_BYTES_MAX = 64 << 20
+"""Large, because a client resends all images of a conversation with each message."""
+
 STATE_KEY = "meshmoe"
 """The key of the `RequestState` in an ASGI scope."""
 

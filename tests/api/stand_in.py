@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cached_property
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +20,7 @@ from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.table.driver import TableDriver
+from meshmoe.state.paths import CUSTODY_FILE
 from meshmoe.state.settings import QUEUE_MAX
 
 
@@ -70,30 +75,36 @@ class StandInRegistry(ModelRegistry):
             yield model
 
     async def note_run(self, name: str) -> None:
-        if self.host.settings.state_dir is not None:
+        if not isinstance(self.host, SimpleNamespace):
             await super().note_run(name)
 
 
 class StandInNode:
-    """Plays `Node` for a subclass that plays `ServedModel`. It has no files, and runs no local models."""
+    """Plays `Node` for a subclass that plays `ServedModel`. It has no weights, and runs no local models."""
 
     network: Any = None
     model_source = None
     deleted_chats = None
     stall = ""
     defaults = RequestDefaults()
-    settings = SimpleNamespace(
-        node="a",
-        state_dir=None,
-        models_dir=None,
-        local_memory_bytes=0,
-        keep_alive_s=0.0,
-        shared_keep_alive_s=None,
-        queue_max=QUEUE_MAX,
-        allow_pull=False,
-        insecure=False,
-        images_from=(),
-    )
+
+    @cached_property
+    def settings(self) -> Any:
+        state_dir = Path(tempfile.mkdtemp())
+        weakref.finalize(self, shutil.rmtree, state_dir, ignore_errors=True)
+        (state_dir / CUSTODY_FILE).touch()  # A node that has run before has its page at the API's address.
+        return SimpleNamespace(
+            node="a",
+            state_dir=state_dir,
+            models_dir=None,
+            local_memory_bytes=0,
+            keep_alive_s=0.0,
+            shared_keep_alive_s=None,
+            queue_max=QUEUE_MAX,
+            allow_pull=False,
+            insecure=False,
+            images_from=(),
+        )
 
     @cached_property
     def models(self) -> ModelRegistry:

@@ -29,7 +29,7 @@ def unfrozen():
     gc.freeze()  # as the suite has it: a collection of everything would stall later tests for seconds
 
 
-def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, unfrozen):
+def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, unfrozen, tmp_path):
     seen = []
 
     class Node:
@@ -55,7 +55,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
         node="a",
         insecure=True,
         allow_sleep=True,
-        state_dir=None,
+        state_dir=tmp_path,
         listen=("127.0.0.1", 0),
         peers=(),
         model=None,

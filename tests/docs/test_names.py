@@ -12,8 +12,7 @@ from functools import cache
 import click
 import pytest
 
-from meshmoe.api.http.app import description
-from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
+from meshmoe.api.http.app import ROUTES, description
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.main import _SECTIONS, cli
 from meshmoe.cli.settings.schema import checked_value, option_for, options_by_key
@@ -97,7 +96,7 @@ def test_every_route_is_served_with_its_method():
         return re.sub(r"\{.*?\}", "{}", path)
 
     described = {shape(path): methods for path, methods in description()["paths"].items()}
-    served = {*map(shape, ROUTE_PERMISSIONS), *described}
+    served = {*(shape(route.path) for route in ROUTES), *described}
     pattern = r"(?:(GET|POST|PUT|DELETE) (/\S*)|(/(?:v\d|api|mesh)/\S+))"
     named = [found.groups() for code in inline_code(PAGES) if (found := re.fullmatch(pattern, code))]
     assert len(named) > 20

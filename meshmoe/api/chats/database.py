@@ -82,7 +82,7 @@ class DamagedChatError(Exception):
 
 
 class Database:
-    """A file of chats, which is created when it is first used. Without a ``path``, they are kept in memory.
+    """A file of chats, which is created when it is first used.
 
     Args:
         path: The file.
@@ -92,7 +92,7 @@ class Database:
         is_tidy: Whether the file is known to have nothing that has been deleted or replaced.
     """
 
-    def __init__(self, path: Path | None, on_open: Use[None] = lambda _: None) -> None:
+    def __init__(self, path: Path, on_open: Use[None] = lambda _: None) -> None:
         self.path = path
         self.is_tidy = True
         self._on_open = on_open
@@ -102,8 +102,6 @@ class Database:
 
     def read[Result](self, use: Use[Result]) -> Result:
         """Call ``use`` with a snapshot. Raises `UnavailableError`."""
-        if self.path is None:
-            return self.write(use)
         with self._explained():
             if not self._is_open():
                 self._open()
@@ -121,14 +119,13 @@ class Database:
         """
         with self._lock:
             self._open()
-            if self.path is not None:
-                durable.fill_reserve(self.path.parent)
+            durable.fill_reserve(self.path.parent)
             try:
                 return self._commit(use)
             except _DiskError:
                 if not deletes:
                     raise
-            return self._with_reserve(partial(self._commit, use, is_cramped=True))
+            return durable.with_reserve(self.path.parent, partial(self._commit, use, is_cramped=True))
 
     def tidy(self, *, may_convert: bool = True) -> None:
         """Remove what has been deleted from the disk. Raises `UnavailableError` if that has to wait.
@@ -137,7 +134,7 @@ class Database:
         """
         with self._lock:
             self._open()
-            self._with_reserve(partial(self._tidy, may_convert=may_convert))
+            durable.with_reserve(self.path.parent, partial(self._tidy, may_convert=may_convert))
 
     def close(self) -> None:
         """Close the file. The next call opens it again."""
@@ -149,23 +146,22 @@ class Database:
     def _is_open(self) -> bool:
         """Return whether the writer has the file that is at the path now. The user may have moved a damaged one."""
         with suppress(OSError):
-            return self._writer is not None and (self.path is None or self.path.stat().st_ino == self._inode)
+            return self._writer is not None and self.path.stat().st_ino == self._inode
         return False
 
     def _open(self) -> None:
         with self._lock:
             if not self._is_open():
-                self._with_reserve(self._connect)  # the log's index needs space, even for reading
+                durable.with_reserve(self.path.parent, self._connect)  # the log's index needs space, even for reading
 
     def _connect(self) -> None:
         self.close()
         with self._explained():
-            if self.path is not None:
-                if not self.path.exists():
-                    system.make_private_directory(self.path.parent)
-                    os.close(system.open_to_write(self.path, 0o600))
-                    system.sync_directory(self.path.parent)
-                self._inode = self.path.stat().st_ino
+            if not self.path.exists():
+                system.make_private_directory(self.path.parent)
+                os.close(system.open_to_write(self.path, 0o600))
+                system.sync_directory(self.path.parent)
+            self._inode = self.path.stat().st_ino
             writer = connect(self.path)
             try:
                 self._convert(writer)
@@ -235,10 +231,7 @@ class Database:
             raise UnavailableError(f"another program is reading {self.path}: close it")
 
     def _free_bytes(self) -> int:
-        return 1 << 62 if self.path is None else shutil.disk_usage(self.path.parent).free
-
-    def _with_reserve[Result](self, change: Callable[[], Result]) -> Result:
-        return change() if self.path is None else durable.with_reserve(self.path.parent, change)
+        return shutil.disk_usage(self.path.parent).free
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
@@ -260,9 +253,9 @@ class Database:
             raise _DiskError(f"{problem}: {remedy}") from None
 
 
-def connect(path: Path | None) -> sqlite3.Connection:
+def connect(path: Path) -> sqlite3.Connection:
     """Open a file of chats, without beginning transactions by itself."""
-    connection = sqlite3.connect(path or ":memory:", timeout=_BUSY_S, isolation_level=None, check_same_thread=False)
+    connection = sqlite3.connect(path, timeout=_BUSY_S, isolation_level=None, check_same_thread=False)
     connection.text_factory = partial(bytes.decode, errors="replace")  # a damaged title must not hide the others
     try:
         # Without `fullfsync`, macOS leaves the data in the drive's cache.

@@ -94,11 +94,11 @@ class ChatKeeper:
     """The chats of all callers. Its methods raise `RequestError` for a bad request, and if the store fails.
 
     Args:
-        state_dir: Where the chats are kept. Without it, they end with the process.
+        state_dir: Where the chats are kept.
         deleted: Deletes the KV blocks of chats, on all nodes.
     """
 
-    def __init__(self, state_dir: Path | None, deleted: DeletedChats | None = None) -> None:
+    def __init__(self, state_dir: Path, deleted: DeletedChats | None = None) -> None:
         self._store = ChatStore(state_dir)
         self._deleted = deleted
         self._writer = trio.CapacityLimiter(1)
@@ -137,7 +137,7 @@ class ChatKeeper:
         return await trio.to_thread.run_sync(self._store.accounts, limiter=self._readers) if self._exists() else []
 
     def _exists(self) -> bool:
-        return (path := self._store.database.path) is None or path.exists()
+        return self._store.database.path.exists()
 
     async def read_account[Result](self, account: str, use: Callable[[Account], Result]) -> Result:
         """Call ``use`` with a snapshot of an account, in a thread."""

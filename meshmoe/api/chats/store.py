@@ -44,7 +44,7 @@ _DAMAGED_TITLE = "A damaged chat"
 
 
 class ChatStore:
-    """The chats of all accounts. Without a ``state_dir``, they are kept in memory.
+    """The chats of all accounts.
 
     Its methods raise `meshmoe.api.chats.database.UnavailableError` if the file cannot be used.
 
@@ -53,8 +53,8 @@ class ChatStore:
         counts: The number of chats of each account, once the file is open. It is replaced, and never changed.
     """
 
-    def __init__(self, state_dir: Path | None) -> None:
-        self.database = Database(None if state_dir is None else state_dir / CHATS_FILE, self._take_stock)
+    def __init__(self, state_dir: Path) -> None:
+        self.database = Database(state_dir / CHATS_FILE, self._take_stock)
         self.counts: dict[str, int] = {}
         self._deleting: dict[tuple[str, str], None] = {}
         """The account and the id of each deleted chat that may still have rows."""

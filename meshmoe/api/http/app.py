@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import cache, partial
 from hashlib import sha256
 from importlib import resources
@@ -14,11 +13,9 @@ import msgspec
 import trio
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
-from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from meshmoe import __version__
 from meshmoe.api import ollama, ollama_create, ollama_models, pulling
@@ -49,6 +46,7 @@ from meshmoe.api.admin.mesh import (
 )
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
+from meshmoe.api.callers import Permission
 from meshmoe.api.chats.keeper import ChatKeeper
 from meshmoe.api.chats.people import People
 from meshmoe.api.chats.routes import CHAT_ROUTES
@@ -56,10 +54,7 @@ from meshmoe.api.document_text import DocumentBody, extract_text
 from meshmoe.api.embeddings import EmbeddingsBody, RerankBody, embeddings, ollama_embed, ollama_embeddings, rerank
 from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
-from meshmoe.api.http.lan import Network
-from meshmoe.api.http.middleware import Gate
 from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, exchange_key, new_link, new_session
-from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
 from meshmoe.api.http.vector_queue import VectorQueue
 from meshmoe.api.infill import InfillBody, infill
 from meshmoe.api.openai.chat import chat_completions
@@ -79,51 +74,27 @@ from meshmoe.node.serving.history import HistorySample
 from meshmoe.status.schema import NodeStatus
 
 
-def build_app(
-    service: Node,
-    feed: StatusFeed,
-    stopping: trio.Event,
-    api_key: str | None = None,
-    origins: Collection[str] = (),
-    networks: Collection[Network] = (),
-    owner: OwnerAccess | None = None,
-    *,
-    needs_key: bool = False,
-    chats: ChatKeeper | None = None,
-    people: People | None = None,
-    check_start: StartCheck | None = None,
-) -> ASGIApp:
-    """Build the ASGI application of one node.
+def build_app(service: Node, owner: OwnerAccess, api_key: str | None, check_start: StartCheck | None) -> Starlette:
+    """Build the ASGI application of one node, which belongs behind a `meshmoe.api.http.middleware.Gate`.
 
-    Args:
-        service: The node.
-        feed: The node's status feed, which the caller runs.
-        stopping: Set by the caller when the node stops. Running responses then end with an error.
-        api_key: The key that requests over TCP must carry, if any.
-        origins: Origins of web pages that may use the API.
-        networks: Networks whose machines may use the inference routes without the key.
-        owner: Recognizes the machine's owner.
-        needs_key: Whether requests over TCP need one of the mesh's keys, if there is no ``api_key``.
-        chats: The web page's chats, which the caller runs.
-        people: Applies the mesh's keys to those chats. The caller runs it too.
-        check_start: Checks the node's next start before a restart.
+    The caller runs the ``feed``, the ``chats`` and the ``people`` of its ``state``. It sets ``stopping`` when the node
+    stops, and running responses then end with an error. `meshmoe.api.http.server.serve_api` explains the arguments.
     """
-    unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
-    assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
     _files()  # load them now, before an upgrade can replace them on disk
     app = Starlette(
-        routes=_ROUTES,
+        routes=ROUTES,
         exception_handlers={HTTPException: _routing_error, Exception: _error},  # type: ignore[dict-item]
     )
     app.router.redirect_slashes = False
+    chats = ChatKeeper(owner.state_dir, service.deleted_chats)
     app.state.service = service
-    app.state.feed = feed
-    app.state.stopping = stopping
+    app.state.feed = StatusFeed(service)
+    app.state.stopping = trio.Event()
     app.state.responses = ResponseStore()
     app.state.api_key = api_key
-    app.state.owner = owner or OwnerAccess()
-    app.state.chats = chats or ChatKeeper(None)
-    app.state.people = people
+    app.state.owner = owner
+    app.state.chats = chats
+    app.state.people = People(chats, service.keys)
     app.state.check_start = check_start
     app.state.usage = service.usage
     app.state.request_queue = _request_queue(service)
@@ -133,21 +104,8 @@ def build_app(
     app.state.tokenizers = WeakKeyDictionary()
     app.state.models = service.models
     service.models.handler = partial(serve_forwarded, app)
-    gate = Gate(
-        app,
-        api_key,
-        origins,
-        networks,
-        app.state.owner,
-        allows_pull=service.settings.allow_pull,
-        keys=service.keys,
-        needs_key=needs_key,
-        memory=service.models.request_memory,
-    )
-    if not origins:
-        return gate
-    # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
-    return CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
+    service.usage.count_chats = lambda: chats.counts
+    return app
 
 
 def _request_queue(service: Node) -> RequestQueue:
@@ -169,7 +127,7 @@ async def _routing_error(request: Request, error: HTTPException) -> Response:
         allowed = headers.get("Allow", "")
         problem = RequestError(f"{where}: use {allowed}", code="method_not_allowed", http_status=405)
     else:
-        offered = ", ".join(route.path.replace(":path", "") for route in _ROUTES)
+        offered = ", ".join(route.path.replace(":path", "") for route in ROUTES)
         problem = RequestError(f"{where} does not exist; the routes are {offered}", code="unknown_url", http_status=404)
     return error_response(problem, request.url.path, headers)
 
@@ -359,63 +317,89 @@ def _list(schema: Any) -> dict[str, Any]:
     return {"type": "array", "items": schema}
 
 
-_ROUTES = [
-    Route("/", page),
-    Route("/page/{name:path}", _page_file),
-    Route("/health", health),
-    Route("/metrics", metrics),
-    Route("/openapi.json", openapi),
-    Route("/v1/models", list_models),
-    Route("/v1/models/{name:path}", one_model),
-    model_route("/v1/completions", completions),
-    model_route("/v1/chat/completions", chat_completions),
-    model_route("/v1/responses", responses),
-    model_route("/v1/responses/input_tokens", input_tokens),
-    Route("/v1/responses/{id}", stored_response, methods=["GET", "DELETE"]),
-    Route("/v1/responses/{id}/input_items", input_items),
-    model_route("/v1/embeddings", embeddings, is_queued=True),
-    *(model_route(path, rerank, is_queued=True) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
-    model_route("/infill", infill),
-    model_route("/tokenize", tokenize),
-    Route("/v1/documents/text", extract_text, methods=["POST"]),
-    model_route("/v1/messages", messages),
-    model_route("/v1/messages/count_tokens", count_tokens),
-    Route("/api/version", ollama_models.version),
-    Route("/api/tags", ollama_models.tags),
-    Route("/api/ps", ollama_models.running),
-    Route("/api/pull", pulling.pull, methods=["POST"]),
-    Route("/api/delete", pulling.delete, methods=["DELETE"]),
-    Route("/api/create", ollama_create.create, methods=["POST"]),
-    Route("/api/copy", ollama_create.copy, methods=["POST"]),
-    model_route("/api/show", ollama_models.show),
-    model_route("/api/chat", ollama.chat),
-    model_route("/api/generate", ollama.generate),
-    model_route("/api/embed", ollama_embed, is_queued=True),
-    model_route("/api/embeddings", ollama_embeddings, is_queued=True),
-    Route("/mesh/status", mesh_status),
-    Route("/mesh/address", mesh_address),
-    Route("/mesh/page", new_link, methods=["POST", "DELETE"]),
-    Route(SESSION_PATH, new_session, methods=["GET", "POST", "DELETE"]),
-    Route(f"{SESSION_PATH}/key", exchange_key, methods=["POST"]),
-    *CHAT_ROUTES,
-    Route("/mesh/files", member_files, methods=["POST"]),
-    Route("/mesh/fallbacks", mesh_fallbacks),
-    Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
-    Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
-    Route("/mesh/state", api_keys.state_directory),
-    Route("/mesh/keys", api_keys.keys, methods=["GET", "POST"]),
-    Route("/mesh/keys/{name}", api_keys.one_key, methods=["PUT", "DELETE"]),
-    Route("/mesh/keys/{name}/chats", api_keys.revoked_chats, methods=["POST", "DELETE"]),
-    Route("/mesh/rotate", rotate, methods=["POST"]),
-    Route("/mesh/expel", expel, methods=["POST"]),
-    Route("/mesh/forget", forget, methods=["POST"]),
-    Route("/mesh/events", mesh_events),
-    Route("/mesh/history", mesh_history),
-    Route("/mesh/trace", mesh_trace),
-    Route("/mesh/leave", mesh_leave, methods=["POST"]),
-    Route("/mesh/restart", mesh_restart, methods=["POST"]),
-    Route("/mesh/model", mesh_model, methods=["POST", "DELETE"]),
-    Route("/mesh/place", mesh_place, methods=["POST"]),
-    Route("/mesh/models", list_choices),
-    Route("/mesh/models/{name:path}", one_choice),
-]
+_ROUTES_BY_PERMISSION = {
+    Permission.NONE: [
+        Route("/", page),
+        Route("/page/{name:path}", _page_file),
+        Route("/health", health),
+        Route(SESSION_PATH, new_session, methods=["GET", "POST", "DELETE"]),  # the secret in its body authorizes it
+    ],
+    Permission.RUN: [
+        Route("/v1/models", list_models),
+        Route("/v1/models/{name:path}", one_model),
+        model_route("/v1/completions", completions),
+        model_route("/v1/chat/completions", chat_completions),
+        model_route("/v1/responses", responses),
+        model_route("/v1/responses/input_tokens", input_tokens),
+        Route("/v1/responses/{id}", stored_response, methods=["GET", "DELETE"]),
+        Route("/v1/responses/{id}/input_items", input_items),
+        model_route("/v1/embeddings", embeddings, is_queued=True),
+        *(model_route(path, rerank, is_queued=True) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
+        model_route("/infill", infill),
+        model_route("/tokenize", tokenize),
+        Route("/v1/documents/text", extract_text, methods=["POST"]),
+        model_route("/v1/messages", messages),
+        model_route("/v1/messages/count_tokens", count_tokens),
+        Route("/api/version", ollama_models.version),
+        Route("/api/tags", ollama_models.tags),
+        Route("/api/ps", ollama_models.running),
+        model_route("/api/show", ollama_models.show),
+        model_route("/api/chat", ollama.chat),
+        model_route("/api/generate", ollama.generate),
+        model_route("/api/embed", ollama_embed, is_queued=True),
+        model_route("/api/embeddings", ollama_embeddings, is_queued=True),
+    ],
+    Permission.READ: [
+        Route("/metrics", metrics),
+        Route("/openapi.json", openapi),
+        # Clients pull models that are there already. A download needs CHANGE_MODELS.
+        Route("/api/pull", pulling.pull, methods=["POST"]),
+        Route("/mesh/status", mesh_status),
+        Route(f"{SESSION_PATH}/key", exchange_key, methods=["POST"]),
+        *CHAT_ROUTES,  # each caller reaches only its own
+        Route("/mesh/events", mesh_events),
+        Route("/mesh/history", mesh_history),
+        Route("/mesh/place", mesh_place, methods=["POST"]),
+        Route("/mesh/models", list_choices),
+        Route("/mesh/models/{name:path}", one_choice),
+    ],
+    Permission.CHANGE_MODELS: [
+        Route("/api/delete", pulling.delete, methods=["DELETE"]),
+        Route("/api/create", ollama_create.create, methods=["POST"]),
+        Route("/api/copy", ollama_create.copy, methods=["POST"]),
+        Route("/mesh/model", mesh_model, methods=["POST", "DELETE"]),
+    ],
+    Permission.ADMINISTER: [
+        Route("/mesh/trace", mesh_trace),  # the experts of each token reveal other callers' text
+        Route("/mesh/leave", mesh_leave, methods=["POST"]),
+        Route("/mesh/restart", mesh_restart, methods=["POST"]),
+    ],
+    Permission.SOCKET: [
+        Route("/mesh/address", mesh_address),
+        Route("/mesh/page", new_link, methods=["POST", "DELETE"]),
+        Route("/mesh/files", member_files, methods=["POST"]),
+        Route("/mesh/fallbacks", mesh_fallbacks),
+        Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
+        Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
+        Route("/mesh/state", api_keys.state_directory),
+        Route("/mesh/keys", api_keys.keys, methods=["GET", "POST"]),
+        Route("/mesh/keys/{name}", api_keys.one_key, methods=["PUT", "DELETE"]),
+        Route("/mesh/keys/{name}/chats", api_keys.revoked_chats, methods=["POST", "DELETE"]),
+        Route("/mesh/rotate", rotate, methods=["POST"]),
+        Route("/mesh/expel", expel, methods=["POST"]),
+        Route("/mesh/forget", forget, methods=["POST"]),
+    ],
+}
+"""The permission that each route needs. The gate checks it before the body is read, and before any handler runs."""
+
+ROUTES = [route for routes in _ROUTES_BY_PERMISSION.values() for route in routes]
+
+
+def permission_for(path: str) -> Permission:
+    """Return the permission that a request's path needs: the highest one, if several routes match it.
+
+    Whoever may run models may also learn that a path does not exist.
+    """
+    table = _ROUTES_BY_PERMISSION.items()
+    matching = (permission for permission, routes in table if any(route.path_regex.match(path) for route in routes))
+    return max(matching, default=Permission.RUN)

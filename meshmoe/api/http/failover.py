@@ -18,13 +18,12 @@ from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError
 from meshmoe.api.http.bridge import ResponseBridge
 from meshmoe.api.http.journal import is_retryable
-from meshmoe.api.http.middleware import BODY_BYTES_MAX
 from meshmoe.api.http.workload import Workload, workload_of
 from meshmoe.api.models import registry_of
 from meshmoe.api.openai.forwarded_response import RESPONSES_PATHS, ForwardedResponse
 from meshmoe.api.openai.responses import store_of
 from meshmoe.api.prompt.request_body import defaults_of
-from meshmoe.api.request_state import state_of
+from meshmoe.api.request_state import BODY_BYTES_MAX, state_of
 from meshmoe.api.streaming import client_of, watching, while_wanted
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId

@@ -1,6 +1,6 @@
 """The checks that every HTTP request passes before routing: authorization, body size and upload time.
 
-- The request's `Caller` must have the permission that `meshmoe.api.http.permissions` lists for its route.
+- The request's `Caller` must have the permission that `meshmoe.api.http.app` lists for its route.
 - A request with a key from ``meshmoe key new`` has that key's permission, even on the socket, until it is revoked.
 - Over TCP with an API key configured, or on a port for other machines, the request must carry a key. Host and Origin
   are then ignored, because a foreign web page has no key and a reverse proxy changes both.
@@ -32,19 +32,17 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.callers import ANONYMOUS, API_KEY, CALLER_KEY, OWNER, Caller, Permission
 from meshmoe.api.errors import ClientGoneError, error_response
+from meshmoe.api.http.app import permission_for
 from meshmoe.api.http.lan import Network, is_private_name, is_trusted, peer_address
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.api.http.owner import OwnerAccess, keys_in
-from meshmoe.api.http.permissions import permission_for
 from meshmoe.api.ollama_create import FILES_ADVICE
-from meshmoe.api.request_state import ARRIVAL_KEY, MEMORY_KEY
+from meshmoe.api.request_state import ARRIVAL_KEY, BODY_BYTES_MAX, MEMORY_KEY
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.mesh.admission.api_keys import KEY_PREFIX
-from meshmoe.network.key_directory import KeyDirectory, revoked_error
-from meshmoe.node.serving.request_memory import RequestLease, RequestMemory
-
-BODY_BYTES_MAX = 64 << 20
-"""Large, because a client resends all images of a conversation with each message."""
+from meshmoe.network.key_directory import revoked_error
+from meshmoe.node.node import Node
+from meshmoe.node.serving.request_memory import RequestLease
 
 _OPEN_BODY_BYTES_MAX = 1024
 """The limit for the routes that anybody can reach."""
@@ -71,38 +69,32 @@ class Gate:
 
     Args:
         app: The application behind the checks.
-        api_key: The key that requests over TCP must carry, or None if no key is needed.
-        origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
-        networks: Networks whose machines may use the inference routes without the key.
+        node: Has the mesh's API keys, the memory for bodies, and the setting ``--allow-pull``.
         owner: Recognizes the machine's owner.
-        allows_pull: Whether clients on loopback may change models without a key.
-        keys: The mesh's API keys, if the node has a mesh.
-        needs_key: Whether requests over TCP need a key although there is no ``api_key``.
-        memory: Grants the memory for bodies.
+        api_key: The node's own API key, if it has one.
+        origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
+        networks: Networks whose machines may use the inference routes without a key.
+        needs_key: Whether requests over TCP must carry a key: that one, or one of the mesh's.
     """
 
     def __init__(
         self,
         app: ASGIApp,
-        api_key: str | None = None,
-        origins: Collection[str] = (),
-        networks: Collection[Network] = (),
-        owner: OwnerAccess | None = None,
+        node: Node,
+        owner: OwnerAccess,
+        api_key: str | None,
+        origins: Collection[str],
+        networks: Collection[Network],
         *,
-        allows_pull: bool = False,
-        keys: KeyDirectory | None = None,
-        needs_key: bool = False,
-        memory: RequestMemory | None = None,
+        needs_key: bool,
     ) -> None:
-        self._memory = memory or RequestMemory()
-        self._keys = keys
-        self._needs_key = needs_key or api_key is not None
-        self._allows_pull = allows_pull
-        self._owner = owner or OwnerAccess()
         self._app = app
+        self._node = node
+        self._owner = owner
         self._api_key = api_key
         self._origins = origins
         self._networks = networks
+        self._needs_key = needs_key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Let a request through, or refuse it."""
@@ -115,7 +107,7 @@ class Gate:
         scope["path"] = _plain_path(scope["path"])
         try:
             async with trio.open_nursery() as nursery:
-                with self._memory.lease() as scope[MEMORY_KEY]:
+                with self._node.models.request_memory.lease() as scope[MEMORY_KEY]:
                     await self._serve(scope, receive, send, nursery)
                 nursery.cancel_scope.cancel()
         except Exception as group:
@@ -181,11 +173,11 @@ class Gate:
     async def _named_caller(self, headers: Headers) -> Caller | None:
         """Return the caller whose key has the form of the mesh's, if one is sent. Raises like `KeyDirectory.find`."""
         key = next((key for key in keys_in(headers) if key.startswith(KEY_PREFIX)), None)
-        if key is None or self._keys is None:
+        if key is None:
             return None
-        record, revocation = await self._keys.find(key)
+        record, revocation = await self._node.keys.find(key)
         permission = Permission.ADMINISTER if record.is_admin else Permission.READ
-        return Caller(self._keys.table.person_of(record), record.name, permission, revocation)
+        return Caller(self._node.keys.table.person_of(record), record.name, permission, revocation)
 
     def _permission_without_key(self, scope: Scope, headers: Headers, needed: Permission) -> Permission:
         """Return what the address of a client permits. Raises like `_identify`."""
@@ -198,7 +190,7 @@ class Gate:
                 raise RequestError(f"{what}: send `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
             permission = Permission.RUN
         elif (peer := peer_address(scope["client"][0])).is_loopback:
-            permission = Permission.CHANGE_MODELS if self._allows_pull else Permission.READ
+            permission = Permission.CHANGE_MODELS if self._node.settings.allow_pull else Permission.READ
         elif is_in_network:
             permission = Permission.RUN
         else:

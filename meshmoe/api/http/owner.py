@@ -72,7 +72,7 @@ class OwnerAccess:
     """The page's address, and the secrets, keys and sessions that have been issued.
 
     Args:
-        state_dir: Where browsers' keys are kept across restarts. Without it, they end with the process.
+        state_dir: Where browsers' keys are kept across restarts.
 
     Attributes:
         state_dir: As given.
@@ -81,7 +81,7 @@ class OwnerAccess:
         challenge: What browsers sign to show this process that they have a key.
     """
 
-    def __init__(self, state_dir: Path | None = None) -> None:
+    def __init__(self, state_dir: Path) -> None:
         self.state_dir = state_dir
         self.url = ""
         self.open_port: Callable[[], str] | None = None
@@ -92,17 +92,15 @@ class OwnerAccess:
         self._passing_keys: dict[bytes, None] = {}
         self._api_keys: dict[bytes, str] = {}
         """By the digest of their session."""
-        self._file = None if state_dir is None else StoredFile(state_dir / PAGE_KEYS_FILE, self._encode)
-        if state_dir is not None:
-            with suppress(OSError, ValueError):  # after damage, browsers need a new link
-                for line in (state_dir / PAGE_KEYS_FILE).read_text("ascii").splitlines():
-                    digest, port, account = line.split() if " " in line else (line, "0", OWNER.id)
-                    self._add(_Browser(digest, int(port), account))
+        self._file = StoredFile(state_dir / PAGE_KEYS_FILE, self._encode)
+        with suppress(OSError, ValueError):  # after damage, browsers need a new link
+            for line in (state_dir / PAGE_KEYS_FILE).read_text("ascii").splitlines():
+                digest, port, account = line.split() if " " in line else (line, "0", OWNER.id)
+                self._add(_Browser(digest, int(port), account))
 
     async def run(self) -> None:
         """Store the changes that could not be stored at once, until cancelled."""
-        if self._file is not None:
-            await self._file.run()
+        await self._file.run()
 
     @property
     def has_browsers(self) -> bool:
@@ -180,8 +178,7 @@ class OwnerAccess:
         self._deadlines_s.clear()
         self._browsers = {signed: one for signed, one in self._browsers.items() if one.account != OWNER.id}
         self._passing_keys.clear()
-        if self._file is not None:
-            self._file.save_now()
+        self._file.save_now()
 
     def recognize(self, scope: Scope) -> bool:
         """Return whether a request over TCP is the owner's.
@@ -218,9 +215,8 @@ class OwnerAccess:
 
     def _try_to_save(self) -> None:
         """Store a new key. A failure is only logged, because the page must open for deleting chats."""
-        if self._file is not None:
-            with suppress(MeshmoeError):
-                self._file.save_now()
+        with suppress(MeshmoeError):
+            self._file.save_now()
 
     def _encode(self) -> bytes:
         return "".join(f"{one.digest} {one.port} {one.account}\n" for one in self._browsers.values()).encode()

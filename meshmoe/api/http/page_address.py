@@ -66,15 +66,14 @@ def former_api_port(state_dir: Path) -> int | None:
     return int(found[1]) if found else None
 
 
-def listen_for_page(state_dir: Path | None) -> socket.socket:
+def listen_for_page(state_dir: Path) -> socket.socket:
     """Open the page's own port, which is the same at every start unless another program has taken it.
 
     Raises:
         ConfigError: No port is free.
     """
-    own = None if state_dir is None else _own_port(state_dir)
-    kept = [] if state_dir is None else filter(None, (former_api_port(state_dir), own))
-    for port in kept:
+    own = _own_port(state_dir)
+    for port in filter(None, (former_api_port(state_dir), own)):
         with suppress(ConfigError):
             return listen_http(LOOPBACK, port)
         log.warning("port %d is in use, so the page gets another one, at which browsers need `meshmoe open`", port)
@@ -82,7 +81,7 @@ def listen_for_page(state_dir: Path | None) -> socket.socket:
         port = secrets.choice(_PORTS)
         with suppress(ConfigError):
             listener = listen_http(LOOPBACK, port)
-            if state_dir is not None and own is None:
+            if own is None:
                 _write(state_dir / _PORT_FILE, str(port))
             return listener
     raise ConfigError("no port is free for the web page: close programs that listen on ports from 20000 to 31999")

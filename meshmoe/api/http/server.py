@@ -29,17 +29,17 @@ from hypercorn.trio.tcp_server import MAX_RECV, TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 from hypercorn.utils import parse_socket_addr
+from starlette.middleware.cors import CORSMiddleware
+from starlette.types import ASGIApp
 
 from meshmoe.api.admin.fallbacks import announce_api
-from meshmoe.api.admin.mesh import StatusFeed
-from meshmoe.api.chats.keeper import ChatKeeper
-from meshmoe.api.chats.people import People
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.bursts import BurstPacer
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.listeners import is_loopback_name, listen_http, listening_unix_socket
 from meshmoe.api.http.local_handshake import admit
+from meshmoe.api.http.middleware import Gate
 from meshmoe.api.http.owner import OwnerAccess
 from meshmoe.api.http.page_address import is_page_at_api, listen_for_page
 from meshmoe.core.errors import ConfigError, RequestError, cause
@@ -150,14 +150,19 @@ async def serve_api(
         announce_api(service, socket_path, http_address, api_key, networks, has_tls=has_tls, needs_key=needs_key)
         owner = owner or OwnerAccess(state_dir)
         owner.url = _page_url_at_api(state_dir, http_address, has_tls=has_tls)
-        server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key, check_start=check_start)
+        app = build_app(service, owner, api_key, check_start)
+        gate: ASGIApp = Gate(app, service, owner, api_key, origins, networks, needs_key=needs_key)
+        if origins:  # CORS goes outside the gate so that a page can read why it was refused. Preflights carry no key.
+            gate = CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
+        accepted = service.models.accepted if check_start is not None and not uses_port() else None
+        server = _Server(gate, app.state.stopping, accepted)
         async with trio.open_nursery() as nursery:
-            await nursery.start(server.chats.run)
+            await nursery.start(app.state.chats.run)
             handlers = await nursery.start(server.host_handlers)
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
-            nursery.start_soon(server.feed.run)
+            nursery.start_soon(app.state.feed.run)
             nursery.start_soon(owner.run)
-            nursery.start_soon(server.people.run)
+            nursery.start_soon(app.state.people.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
             for kept in take_connections():
                 handlers.start_soon(partial(server.handle_kept, kept, tls))
@@ -173,46 +178,19 @@ async def serve_api(
                 server.stopping.set()
 
 
-def _page_url_at_api(state_dir: Path | None, http: tuple[str, int] | None, *, has_tls: bool) -> str:
+def _page_url_at_api(state_dir: Path, http: tuple[str, int] | None, *, has_tls: bool) -> str:
     """Return the API's URL if links to the page lead there, and an empty string if the page has its own port."""
     url = "" if http is None else local_url(ApiAccess(host=http[0], port=http[1], has_tls=has_tls))
     is_public = http is not None and (has_tls or not is_loopback_name(http[0]))
-    return url if state_dir is None or is_page_at_api(state_dir, url, is_public=is_public) else ""
+    return url if is_page_at_api(state_dir, url, is_public=is_public) else ""
 
 
 class _Server:
-    """The connections, and what they share."""
+    """The connections, and what they share. ``accepted`` is None unless they can outlast a restart."""
 
-    def __init__(
-        self,
-        service: Node,
-        api_key: str | None,
-        origins: Collection[str],
-        networks: Collection[Network],
-        owner: OwnerAccess | None = None,
-        *,
-        needs_key: bool = False,
-        check_start: StartCheck | None = None,
-    ) -> None:
-        self._accepted = service.models.accepted if check_start is not None and not uses_port() else None
-        self.stopping = trio.Event()
-        self.feed = StatusFeed(service)
-        self.chats = ChatKeeper(None if owner is None else owner.state_dir, service.deleted_chats)
-        self.people = People(self.chats, service.keys)
-        service.usage.count_chats = lambda: self.chats.counts
-        app = build_app(
-            service,
-            self.feed,
-            self.stopping,
-            api_key,
-            origins,
-            networks,
-            owner,
-            needs_key=needs_key,
-            chats=self.chats,
-            people=self.people,
-            check_start=check_start,
-        )
+    def __init__(self, app: ASGIApp, stopping: trio.Event, accepted: AcceptedRequests | None) -> None:
+        self._accepted = accepted
+        self.stopping = stopping
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None
@@ -249,7 +227,7 @@ class _Server:
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
         await trio.serve_listeners(handle, [listener], handler_nursery=handlers)
 
-    def open_page_port(self, state_dir: Path | None, nursery: trio.Nursery, handlers: trio.Nursery) -> str:
+    def open_page_port(self, state_dir: Path, nursery: trio.Nursery, handlers: trio.Nursery) -> str:
         """Serve the page on a loopback port of its own, and return its URL. Raises `ConfigError`."""
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(listen_for_page(state_dir)))
         handle = partial(self.handle, on_page_port=True)

@@ -12,8 +12,10 @@ from click.testing import CliRunner
 
 from meshmoe.api.http.lan import load_tls, parse_network
 from meshmoe.api.http.middleware import Gate
+from meshmoe.api.http.owner import OwnerAccess
 from meshmoe.cli.join import join
 from meshmoe.core.errors import ConfigError
+from tests.api.scripted import ScriptedService
 from tests.api.serving import Served, events
 
 KEY = "a-key-of-sixteen-characters"
@@ -38,7 +40,10 @@ def status(peer, path="/api/chat", *, key=None, networks=HOME, **headers):
     scope = {"type": "http", "http_version": "1.1", "method": "POST", "path": path, "client": (peer, 50_000)}
     scope["headers"] = [(name.encode(), value.encode()) for name, value in headers.items()]
     scope["state"] = {"over_tcp": True, "connection": type("Connection", (), {"abort": lambda _: None})()}
-    trio.run(Gate(app, key, ("https://llm.example.org",), networks), scope, receive, send)
+    node = ScriptedService()
+    owner = OwnerAccess(node.settings.state_dir)
+    gate = Gate(app, node, owner, key, ("https://llm.example.org",), networks, needs_key=key is not None)
+    trio.run(gate, scope, receive, send)
     return sent[0]["status"]
 
 

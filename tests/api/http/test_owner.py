@@ -15,7 +15,7 @@ import trio
 from click.testing import CliRunner
 
 from meshmoe.api.http import owner, page_address
-from meshmoe.api.http.app import _ROUTES
+from meshmoe.api.http.app import ROUTES
 from meshmoe.cli.main import cli
 from meshmoe.state.paths import MESH_FILE, state_dir
 from tests.api.scripted import ScriptedService
@@ -47,7 +47,7 @@ def test_without_a_key_only_the_pages_files_are_served(served):
     link = link_of(served)
     answered = set()
     with httpx2.Client(base_url=link["url"]) as client:
-        for route in _ROUTES:
+        for route in ROUTES:
             path = re.sub(r"\{.*?\}", "main.js", route.path)
             for method in ("GET", "POST", "DELETE"):
                 for headers in ({}, bearer(link["secret"])):

@@ -7,7 +7,6 @@ import trio
 from starlette.responses import Response
 
 from meshmoe.api.http import app
-from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
 from tests.api.support import api_of, bearer
 from tests.node.local.support import in_trio
 from tests.node.support import open_test_mesh
@@ -31,10 +30,6 @@ SOCKET_ONLY = {
 """Written down a second time, so that a mistake in the table does not pass for the rule."""
 
 
-def test_the_table_has_exactly_the_routes():
-    assert {route.path for route in app._ROUTES} == set(ROUTE_PERMISSIONS)
-
-
 async def status_of(client, key):
     return (await client.get("/api/version", headers=bearer(key))).status_code
 
@@ -51,10 +46,10 @@ async def until(condition):
 async def test_every_route_with_every_key(tmp_path, monkeypatch, api_key):
     routes = [
         (method, re.sub(r"\{.*?\}", "x", route.path))
-        for route in app._ROUTES
+        for route in app.ROUTES
         for method in (route.methods or {"POST"}) - {"HEAD"}
     ]
-    for route in app._ROUTES:  # Only the gate is tested, and nothing must stop the node.
+    for route in app.ROUTES:  # Only the gate is tested, and nothing must stop the node.
         monkeypatch.setattr(route, "app", Response(status_code=204))
     paths = {path for _, path in routes}
 
