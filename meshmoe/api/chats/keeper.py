@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import batched
@@ -83,13 +83,6 @@ class ChatNews(msgspec.Struct):
     problem: str = ""
 
 
-class _ChatLock:
-    """A lock to which a weak reference can point, so that only chats in use have one."""
-
-    def __init__(self) -> None:
-        self.lock = trio.Lock()
-
-
 class ChatKeeper:
     """The chats of all callers. Its methods raise `RequestError` for a bad request, and if the store fails.
 
@@ -103,7 +96,7 @@ class ChatKeeper:
         self._deleted = deleted
         self._writer = trio.CapacityLimiter(1)
         self._readers = trio.CapacityLimiter(_READERS_MAX)
-        self._locks: WeakValueDictionary[ChatKey, _ChatLock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[ChatKey, trio.Lock] = WeakValueDictionary()
         self._answers: dict[ChatKey, Answer] = {}
         self._unsaved: dict[ChatKey, Callable[[StoredChat], None]] = {}
         """For each answer that has ended while the store could not be written, the change that stores it."""
@@ -274,12 +267,9 @@ class ChatKeeper:
                 if key in self._unsaved:
                     await self._try_to_store_end(key)
 
-    @asynccontextmanager
-    async def _locked(self, key: ChatKey) -> AsyncIterator[None]:
-        """Keep a chat's rows and its running answer consistent for the duration of the block."""
-        holder = self._locks.setdefault(key, _ChatLock())
-        async with holder.lock:
-            yield
+    def _locked(self, key: ChatKey) -> trio.Lock:
+        """Return the lock that keeps a chat's rows and its running answer consistent. Only chats in use have one."""
+        return self._locks.setdefault(key, trio.Lock())
 
     def is_answering(self, key: ChatKey) -> bool:
         """Return whether a chat has an answer that is running, or is yet to be stored."""

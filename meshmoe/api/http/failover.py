@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
 
 import trio
 from starlette.requests import Request
@@ -47,11 +46,8 @@ _ABSENCE_WEIGHT = 5
 """A refusal that names the machine to start outweighs all of `_weight_of`."""
 
 
-class _AnswerHere(Protocol):
-    """Answers a request with a model of this node."""
-
-    async def __call__(self, selection: Selection, send: Send, attempt: Attempt | None = None, /) -> None:
-        """Send the response, on the terms of ``attempt`` if that is given."""
+type _AnswerHere = Callable[[Selection, Send, Attempt | None], Awaitable[None]]
+"""Answers a request with a model of this node, on the terms of an attempt if there is one."""
 
 
 class LimitedContextError(RequestError):
@@ -162,7 +158,7 @@ class Failover:
             elif not self._ranked():
                 break
             if self._selection.is_mesh_model and not self._bridge.has_begun:
-                await self._answer_here(self._selection, self._send)
+                await self._answer_here(self._selection, self._send, None)
                 return True
         self._note_absent_reference()
         return False
