@@ -151,3 +151,11 @@ def keep_alive_s_of(value: object) -> float | None:
         return None if value is None or value == "" else parse_keep_alive_s(str(value))
     except ConfigError as error:
         raise wrong("keep_alive", str(error)) from None
+
+
+def lenient_keep_alive_s(value: object) -> float | None:
+    """Parse ``keep_alive`` where an invalid one is no reason to refuse, as for a shared model that is loaded."""
+    try:
+        return keep_alive_s_of(value)
+    except RequestError:
+        return None

@@ -6,7 +6,6 @@ Responses stream as newline-delimited JSON unless the request sets ``stream`` to
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Sequence
 from itertools import groupby
@@ -18,7 +17,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import load_selected, selection_of, unload_selected, use_model
+from meshmoe.api.models import lenient_keep_alive_s, load_selected, selection_of, unload_selected, use_model
 from meshmoe.api.ollama_models import format_time
 from meshmoe.api.openai.chat import ask, call_id, content_logprobs
 from meshmoe.api.prompt.encoder import PromptEncoder, use_encoder
@@ -159,7 +158,7 @@ async def generate(request: Request) -> ASGIApp:
 async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
     """Answer a request without a prompt, which is Ollama's way to load or unload a model."""
     selection = selection_of(request)
-    unloads = re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(body.keep_alive)) is not None
+    unloads = lenient_keep_alive_s(body.keep_alive) == 0
     answer = ollama_line(selection.name, is_chat=not isinstance(body, GenerateBody))
     answer |= {"done": True, "done_reason": "unload" if unloads else "load"}
     if unloads:

@@ -28,7 +28,7 @@ from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
 from meshmoe.api.http.failover import Failover, LimitedContextError, failure_of
 from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.precheck import Handler, with_precheck
-from meshmoe.api.models import keep_alive_s_of, registry_of
+from meshmoe.api.models import lenient_keep_alive_s, registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.request_state import ARRIVAL_KEY, MEMORY_KEY, STATE_KEY, Lease, RequestState, state_of
 from meshmoe.api.streaming import while_wanted
@@ -140,7 +140,7 @@ class _ModelRoute:
                 else:
                     await answer_here(selection, send)
                 break
-        unloads = _lenient_keep_alive_s(fields.keep_alive) == 0
+        unloads = lenient_keep_alive_s(fields.keep_alive) == 0
         if selection.kind == "generate" and request.scope["path"] in PREAMBLES and not unloads:
             await registry_of(request).note_run(selection.name)
 
@@ -159,7 +159,7 @@ class _ModelRoute:
             stack.enter_context(originating(state.origin))
             if selection.entry is None and not registry.delays(selection):
                 # It is held at once, so that the mesh cannot switch to a model of another name.
-                keep_alive_s = _lenient_keep_alive_s(fields.keep_alive)
+                keep_alive_s = lenient_keep_alive_s(fields.keep_alive)
                 using = registry.use(selection, keep_alive_s, only_describes=request.scope["path"] == "/api/show")
                 with state.meter.loading():
                     state.model = await stack.enter_async_context(using)
@@ -197,14 +197,6 @@ async def _select(request: Request, name: str | None) -> Selection:
         with state_of(request).meter.loading():
             await while_wanted(request, registry.wait)
     return selection
-
-
-def _lenient_keep_alive_s(value: object) -> float | None:
-    """Parse ``keep_alive`` where an invalid one is no reason to refuse, as for a shared model that is loaded."""
-    try:
-        return keep_alive_s_of(value)
-    except RequestError:
-        return None
 
 
 def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
