@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal, Protocol
 
 from starlette.requests import Request
 
 from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.engine.generation import GenerationRequest
 from meshmoe.mesh.gossip.usage import KeyUsage
 from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.ranking import Attempt
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.metering import RequestMeter
 from meshmoe.transport.messages import RequestHead, ResponseOrigin
-
-if TYPE_CHECKING:
-    from meshmoe.api.http.journal import Journal
 
 BODY_BYTES_MAX = 64 << 20
 """Large, because a client resends all images of a conversation with each message."""
@@ -49,6 +48,15 @@ class Lease:
     attempt: Attempt | None = None
 
 
+class _Journal(Protocol):
+    """The part of `meshmoe.api.http.journal.Journal` that a stream uses."""
+
+    async def attach(
+        self, model: ServedModel, generations: Sequence[GenerationRequest], dialect: Any
+    ) -> tuple[list[GenerationRequest], Any]:
+        """Return the generations that have yet to finish, and the dialect that continues the stream."""
+
+
 @dataclass(slots=True)
 class RequestState:
     """What is known about a request besides its body and headers.
@@ -74,7 +82,7 @@ class RequestState:
     response_id: str = ""
     origin: ResponseOrigin | None = None
     calls: bytes = b""
-    journal: Journal | None = None
+    journal: _Journal | None = None
     line: tuple[Hashable, ...] | None = None
     lease: Lease | None = None
     model: Any = None
