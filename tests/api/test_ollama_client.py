@@ -248,7 +248,7 @@ def test_defaults_that_programs_send(client: ollama.Client, chatty: Served) -> N
         client.pull("gpt-oss:20b")
 
 
-@pytest.mark.parametrize("keep_alive", [0, "0", "0s", "5m", -1, None])
+@pytest.mark.parametrize("keep_alive", [0, "0", "0s", "5m", "0" * 80 + "1", -1, None])
 def test_a_model_is_unloaded(client: ollama.Client, keep_alive: Any) -> None:
     reason = "unload" if keep_alive in (0, "0", "0s") else "load"
     assert client.generate("chatty", keep_alive=keep_alive).done_reason == reason
