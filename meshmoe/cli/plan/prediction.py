@@ -30,6 +30,7 @@ from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.local import is_snapshot
 from meshmoe.model.store.partial import open_model
+from meshmoe.model.store.source import WeightSource
 from meshmoe.planning.drawing import benefit, svg
 from meshmoe.planning.forecast import (
     Forecast,
@@ -182,6 +183,7 @@ def _trust(status: NodeStatus | None, mesh: PresentMachines, setting: Setting) -
 def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool, name: str = "") -> _Model:
     """Read a model's headers, from the hub if it is not on this machine. ``name`` replaces the name of its path."""
     recorded = load_recorded(trace or "edge-12m")
+    source: WeightSource
     with ExitStack() as stack:
         if isinstance(model, str):
             from meshmoe.library.hub.parts import HubParts, looked_up  # slow to import

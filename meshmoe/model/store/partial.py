@@ -157,12 +157,12 @@ class PartialStore(WeightSource):
         return cls(directory, read_manifest(directory, expected_digest))
 
     @cached_property
-    def architecture(self) -> Architecture:
+    def architecture(self) -> Architecture:  # type: ignore[override]  # mypy takes a cached property for read-only
         """The model's structure, without weights. Requires ``config.json``."""
         return self._plan()[0]
 
     @cached_property
-    def layout(self) -> Layout:
+    def layout(self) -> Layout:  # type: ignore[override]
         """The division of the tensors into trunk and experts. Requires ``config.json``."""
         return self._plan()[1]
 
