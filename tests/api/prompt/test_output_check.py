@@ -160,6 +160,12 @@ def test_a_schema_cannot_make_the_check_take_exponential_time():
         OutputCheck(schema).finish("stop", '"00000"')
 
 
+@pytest.mark.parametrize("definitions", [[], "text", 1])
+def test_definitions_that_are_not_an_object_are_the_clients_fault(definitions):
+    with pytest.raises(RequestError, match="not an object"):
+        OutputCheck({**ZIP, "$defs": definitions}).finish("stop", '"60200"')
+
+
 def test_the_regular_expression_of_a_custom_tool_holds(chatty):
     grammar = {"type": "grammar", "syntax": "regex", "definition": "^[0-9]{5}$"}
     body = {"input": "a", "tools": [{"type": "custom", "name": "send", "format": grammar}]}
