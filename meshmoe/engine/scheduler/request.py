@@ -99,6 +99,8 @@ class Request:
         self.steps_in_flight = 0
         self.step_error: Exception | None = None
         self.step_number = 0
+        self._begun_step_number = 0
+        """That of the latest step that has taken its rows of the prompt."""
         self.is_streaming = False
         self.cancelled = False
         self.done = trio.Event()
@@ -198,9 +200,10 @@ class Request:
     def follows(self) -> bool:
         """Whether another prompt chunk may be scheduled behind the ones in flight.
 
-        A chunk that waits to be retried is not under way, so its tokens would be scheduled twice.
+        A chunk that waits for its turn on the compute thread, or to be retried, is not under way. It still counts as
+        `pending`, so its tokens would be scheduled twice.
         """
-        is_under_way = self.sequence.last is not None
+        is_under_way = self.sequence.last is not None and self._begun_step_number == self.step_number
         may_go_on = not self.is_interrupted and self.transfer.phase is not Phase.MOVING
         return bool(self.pipelines) and is_under_way and self.pending > 0 and may_go_on
 
@@ -361,6 +364,7 @@ class Request:
         if missing := [one for one in ahead_images if one.places[-1] not in self._image_rows]:
             raise ImagesNeededError(missing)
         self._sent = True
+        self._begun_step_number = self.step_number
         self.stats.recomputed_tokens += max(0, min(count, self.computed - begin))
         end = begin + count
         alike = map(repeat, (self.stats, False, False, None, 0))

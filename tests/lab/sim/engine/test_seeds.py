@@ -13,6 +13,7 @@ from meshmoe.engine.backends.native import backend
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
+from meshmoe.engine.scheduler.request import Request
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.engine.seed import run_seed
 
@@ -24,6 +25,21 @@ def test_responses_are_a_plain_nodes_and_everything_is_released():
     counts = sum((run_seed(seed).counts for seed in (0, 1, 4, 5, 9, 16, 55, 63)), Counter())
     assert counts["compared tokens"] and counts["pipeline calls"]
     assert counts["released window blocks"] and counts["released layers"] and counts["reloaded layers"]
+
+
+@pytest.mark.slow
+def test_no_token_of_a_prompt_is_scheduled_twice(monkeypatch):
+    """In this seed, a prompt's last chunk waits for the compute thread while another worker looks for a step."""
+    prefill_rows = Request.prefill_rows
+    excess = []
+
+    def noted(request, count):
+        excess.append(count - request.pending)
+        return prefill_rows(request, count)
+
+    monkeypatch.setattr(Request, "prefill_rows", noted)
+    run_seed(36)
+    assert max(excess) == 0
 
 
 @pytest.mark.slow
