@@ -30,13 +30,13 @@ from meshmoe.chat.tools.alternatives import (
 )
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
 from meshmoe.chat.tools.schemas import (
+    RootSchema,
     closed,
     item_schemas,
     pattern_schemas,
     possible_types,
     referenced,
     simple_schemas,
-    standalone,
     text_patterns,
     values_of,
     with_sorted_members,
@@ -73,7 +73,7 @@ _FIRST_CHARACTERS |= dict.fromkeys(("integer", "number"), "-0123456789")
 
 def arguments_grammar(lark: LarkWriter, form: ToolCallFormat, tool: FunctionTool) -> str:
     """Match the arguments of a call, between the two parts of `ToolCallFormat.call`."""
-    schema = tool.parameters or {"type": "object", "properties": {}}
+    schema = RootSchema(tool.parameters or {"type": "object", "properties": {}}).with_pointers()
     if schema.get("properties") == {} and not schema.keys() & (COMBINING | UNENFORCEABLE | {"patternProperties"}):
         schema = {"additionalProperties": False, **schema}
     return _Arguments(lark, form, schema, is_strict=bool(tool.strict)).grammar()
@@ -86,6 +86,7 @@ class _Arguments:
         self._lark = lark
         self._form = form
         self._whole = schema
+        self._root = RootSchema(schema)
         self._rewriter = Rewriter(schema)
         self._is_strict = is_strict
         self._is_gemma = GEMMA_QUOTE in form.more_marks
@@ -176,7 +177,7 @@ class _Arguments:
 
     def _compiled(self, schema: Any) -> str:
         """Leave a schema to llguidance, which matches JSON with the members of each object in the schema's order."""
-        schema = standalone(schema if isinstance(schema, dict) else {"allOf": [schema]}, self._whole)
+        schema = self._root.standalone(schema if isinstance(schema, dict) else {"allOf": [schema]})
         schema = closed(without_annotations(schema))
         if self._form.sorts_keys:
             schema = with_sorted_members(schema)

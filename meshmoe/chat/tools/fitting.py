@@ -7,11 +7,9 @@ from typing import Any
 import jsonschema_rs
 
 from meshmoe.chat.tools.alternatives import KEYWORDS
-from meshmoe.chat.tools.schemas import standalone
+from meshmoe.chat.tools.schemas import RootSchema, text_patterns, with_subschemas
 
 _CHECKED = KEYWORDS - {"nullable"} | {"$defs", "minContains", "maxContains"}
-_MAPS = {"properties", "patternProperties", "dependentSchemas", "dependentRequired", "dependencies", "$defs"}
-"""The keywords whose value has names of the user's choice."""
 
 _STEPS_MAX = 100_000
 _EXPLAINING_STEPS_MAX = 1000
@@ -28,13 +26,29 @@ def value_or_text(value: Any, text: str, schema: Any, whole: dict[str, Any]) -> 
     if isinstance(value, str) or not isinstance(schema, dict):
         return value
     try:
-        return text if misfit(value, schema, whole) and not misfit(text, schema, whole) else value
+        typed = _for_types(RootSchema(whole).standalone(schema))
+        return text if misfit(value, typed) and not misfit(text, typed) else value
     except ValueError:
         return value
 
 
-def misfit(value: Any, part: dict[str, Any], whole: dict[str, Any], *, checks_formats: bool = False) -> str:
-    """Return where and why a value does not fit a part of the root schema ``whole``, or an empty string.
+def _for_types(schema: Any) -> Any:
+    """Loosen a schema as its author has probably meant it, so that a slip in it turns no value into text.
+
+    The alternatives of a ``oneOf`` may overlap, and a pattern that cannot be compiled is ignored.
+    """
+    if not isinstance(schema, dict):
+        return schema
+    found = with_subschemas(schema, _for_types)
+    if "oneOf" in found and "anyOf" not in found:
+        found["anyOf"] = found.pop("oneOf")
+    if "pattern" in found and not text_patterns({"pattern": found["pattern"]}):
+        del found["pattern"]
+    return found
+
+
+def misfit(value: Any, schema: dict[str, Any], *, checks_formats: bool = False) -> str:
+    """Return where and why a value does not fit a schema, or an empty string.
 
     Raises:
         ValueError: The schema is invalid, or takes too many steps.
@@ -53,7 +67,7 @@ def misfit(value: Any, part: dict[str, Any], whole: dict[str, Any], *, checks_fo
             if steps_left < 0:
                 raise ValueError
 
-    schema = _standard(standalone(part, whole))
+    schema = _standard(RootSchema(schema).standalone(schema))
     definitions = schema.get("$defs", {})
     if not isinstance(definitions, dict):
         raise ValueError("its $defs is not an object")
@@ -74,11 +88,9 @@ def misfit(value: Any, part: dict[str, Any], whole: dict[str, Any], *, checks_fo
 
 def _standard(schema: Any) -> Any:
     """Keep only the keywords that restrict a value, and convert those of OpenAPI and of older drafts."""
-    if isinstance(schema, list):
-        return list(map(_standard, schema))
     if not isinstance(schema, dict):
         return schema
-    found = {name: _standard_value(name, value) for name, value in schema.items() if name in _CHECKED}
+    found = with_subschemas({name: value for name, value in schema.items() if name in _CHECKED}, _standard)
     if isinstance(found.get("items"), list):
         found["prefixItems"] = found["items"]
         found["items"] = found.pop("additionalItems", True)
@@ -88,12 +100,6 @@ def _standard(schema: Any) -> Any:
     if schema.get("nullable") is True:
         return {"$defs": found.pop("$defs", {}), "anyOf": [found, {"type": "null"}]}
     return found
-
-
-def _standard_value(keyword: str, value: Any) -> Any:
-    if keyword in _MAPS and isinstance(value, dict):
-        return {name: _standard(each) for name, each in value.items()}
-    return value if keyword in ("enum", "const") else _standard(value)
 
 
 def error_line(error: Exception) -> str:

@@ -115,7 +115,7 @@ def _require_fit(value: Any, schema: dict[str, Any], field: str, what: str, *, i
     if not any(f'"{keyword}":' in text for keyword in _INEXACT):
         return
     try:
-        problem = misfit(value, schema, schema, checks_formats=is_strict)
+        problem = misfit(value, schema, checks_formats=is_strict)
     except ValueError as error:
         if is_strict:
             raise wrong(field, f"{what} cannot be checked against its schema: {error_line(error)}") from None

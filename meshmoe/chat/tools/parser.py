@@ -30,7 +30,7 @@ from meshmoe.chat.tools.calls import Calls, calls_in, parse_calls, parser_for
 from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_valid
 from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
-from meshmoe.chat.tools.schemas import typed
+from meshmoe.chat.tools.schemas import parameters_of, typed
 from meshmoe.chat.tools.stray_tags import StrayTagFilter
 from meshmoe.core.nesting import check_value
 
@@ -117,7 +117,7 @@ class MessageReader:
         self._parser = RegionParser(template, opening, tools=self._tools) if template else None
         self._answer_template = _answer_template(self._form) if self._form and not going_on else None
         """The template to switch to once the answer has begun. None if there is none, or after the switch."""
-        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") or {} for tool in tools}
+        self._schemas = {tool["function"]["name"]: parameters_of(tool["function"]) for tool in tools}
         self._special = special_tokens
         self._calls_max = 1 if one_call else None
         self._calls = 0

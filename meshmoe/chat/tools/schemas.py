@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import unquote
@@ -24,6 +24,11 @@ _TYPE_NAMES |= {"str": "string", "bool": "boolean", "int": "integer", "float": "
 _TYPE_NAMES |= {"list": "array", "dict": "object"}
 """JSON's types by their own names and by Python's, which handwritten schemas use."""
 _CHOICES = ("anyOf", "oneOf")
+_VALUES = ("enum", "const", "default", "examples")
+_MAPS = {"properties", "patternProperties", "dependentSchemas", "dependentRequired", "dependencies"}
+_MAPS |= {"$defs", "definitions"}
+"""The keywords whose value has names of the user's choice."""
+
 _DEPTH_MAX = 8
 """How many levels of references and alternatives are followed."""
 
@@ -63,7 +68,7 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
 
 
 def referenced(reference: Any, whole: dict[str, Any]) -> Any:
-    """Return the part of a root schema that a ``$ref`` points to, or None if there is none."""
+    """Return the part of a root schema that a JSON pointer in ``$ref`` names, or None if there is none."""
     if not isinstance(reference, str) or (reference != "#" and not reference.startswith("#/")):
         return None
     found: Any = whole
@@ -74,25 +79,65 @@ def referenced(reference: Any, whole: dict[str, Any]) -> Any:
     return found
 
 
-def standalone(part: dict[str, Any], whole: dict[str, Any]) -> dict[str, Any]:
-    """Return a part of a root schema as a schema of its own, with definitions for all that it refers to."""
-    targets = list[Any]()
+def with_subschemas(schema: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
+    """Convert what a schema's keywords contain, except for values such as a ``const``, and the names of members."""
 
-    def moved(schema: Any) -> Any:
-        if isinstance(schema, list):
-            return [moved(each) for each in schema]
-        if not isinstance(schema, dict):
-            return schema
-        found = {name: moved(value) for name, value in schema.items()}
-        if referenced(reference := schema.get("$ref"), whole) is not None:
-            if reference not in targets:
-                targets.append(reference)
-            found["$ref"] = f"#/$defs/{targets.index(reference)}"
-        return found
+    def converted(keyword: str, value: Any) -> Any:
+        if keyword in _VALUES:
+            return value
+        if keyword in _MAPS and isinstance(value, dict):
+            return {name: convert(each) for name, each in value.items()}
+        return list(map(convert, value)) if isinstance(value, list) else convert(value)
 
-    found = moved(part)
-    definitions = {str(at): moved(referenced(target, whole)) for at, target in enumerate(targets)}  # it grows meanwhile
-    return {**found, "$defs": definitions} if definitions else dict(found)
+    return {keyword: converted(keyword, value) for keyword, value in schema.items()}
+
+
+class RootSchema:
+    """A schema whose parts may refer to each other, by a JSON pointer, an ``$id`` or an ``$anchor``."""
+
+    def __init__(self, whole: dict[str, Any]) -> None:
+        self._whole = whole
+        self._named = dict[str, dict[str, Any]]()
+        self._note_names(whole)
+
+    def standalone(self, part: dict[str, Any]) -> dict[str, Any]:
+        """Return a part as a schema of its own, with definitions for all that it refers to."""
+        targets = list[str]()
+
+        def moved(schema: Any) -> Any:
+            if not isinstance(schema, dict):
+                return schema
+            found = with_subschemas(schema, moved)
+            found.pop("$id", None)  # The new pointers would be relative to it.
+            if isinstance(reference := schema.get("$ref"), str) and self._target(reference) is not None:
+                if reference not in targets:
+                    targets.append(reference)
+                found["$ref"] = f"#/$defs/{targets.index(reference)}"
+            return found
+
+        found = moved(part)
+        definitions = {str(at): moved(self._target(target)) for at, target in enumerate(targets)}  # it grows meanwhile
+        return {**found, "$defs": definitions} if definitions else dict(found)
+
+    def with_pointers(self) -> dict[str, Any]:
+        """Return the schema with only the references that `referenced` follows."""
+        return self.standalone(self._whole) if self._named else self._whole
+
+    def _note_names(self, schema: Any) -> None:
+        if isinstance(schema, dict):
+            for keyword, prefix in (("$id", ""), ("$anchor", "#")):
+                if isinstance(name := schema.get(keyword), str):
+                    self._named.setdefault(prefix + name.removesuffix("#"), schema)
+            with_subschemas(schema, self._note_names)
+
+    def _target(self, reference: str) -> Any:
+        name, _, fragment = reference.partition("#")
+        resource = self._named.get(name) if name else self._whole
+        if resource is None:
+            return None
+        if fragment and not fragment.startswith("/"):
+            return self._named.get(f"#{fragment}")
+        return referenced(f"#{fragment}", resource)
 
 
 def with_sorted_members(schema: Any) -> Any:
@@ -192,13 +237,18 @@ def _implied_type(simple: dict[str, Any]) -> str | None:
     return "array" if simple.keys() & {"items", "prefixItems"} else None
 
 
+def parameters_of(function: dict[str, Any]) -> dict[str, Any]:
+    """Return the root schema of a tool's arguments."""
+    return RootSchema(function.get("parameters") or {}).with_pointers()
+
+
 def typed(tools: Sequence[dict[str, Any]]) -> list[Any]:
     """Return the tools with each parameter reduced to an explicit list of JSON types."""
     return [_typed(tool["function"]) for tool in tools]
 
 
 def _typed(function: dict[str, Any]) -> dict[str, Any]:
-    schema = function.get("parameters") or {}
+    schema = parameters_of(function)
     properties = {}
     for name, parameter in schema.get("properties", {}).items():
         types = types_of(parameter, schema)
@@ -207,24 +257,19 @@ def _typed(function: dict[str, Any]) -> dict[str, Any]:
     return {"type": "function", "function": {"name": function["name"], "parameters": {"properties": properties}}}
 
 
-_VALUES = ("enum", "const", "default", "examples")
-
-
 def without_annotations(schema: Any) -> Any:
     """Remove what a grammar cannot enforce: unknown formats, and the assertions in patterns; see `_relaxed`.
 
     pydantic emits the formats ``path`` and ``password``, OpenAPI has ``binary``, and zod adds a lookahead pattern to
     ``email``. OpenAPI's ``nullable`` is converted to its JSON Schema equivalent.
     """
-    if isinstance(schema, list):
-        return [without_annotations(each) for each in schema]
     if not isinstance(schema, dict):
         return schema
     if isinstance(schema.get("pattern"), str):
         schema = {**schema, "pattern": _relaxed(schema["pattern"])}
     found = {
-        name: value if name in _VALUES else without_annotations(value)
-        for name, value in schema.items()
+        name: value
+        for name, value in with_subschemas(schema, without_annotations).items()
         if name not in ("format", "pattern") or not isinstance(value, str) or _is_known(name, value)
     }
     if found.get("nullable") is True and not found.keys() & {"$defs", "definitions"}:

@@ -254,6 +254,7 @@ MANY = {f"k{at}": NUMBER for at in range(70)}
             [{"b": {"offset": 1}}],
             [{"b": {"offset": 10}}],
         ),
+        ({"properties": {"a": {**NUMBER, "$anchor": "n"}, "b": {"$ref": "#n"}}}, [{"b": 1}], [{"b": 10}]),
         ({"properties": {"a": NUMBER}, "additionalProperties": True}, [{"x": 10, "a": 1, "ab": 10}], [{"a": 10}]),
         ({"type": "object"}, [{}, {"x": [1, {"y": None}]}], []),
         ({"type": "object", "properties": {}}, [{}], [{"x": 1}]),

@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.chat.tools.output_check import OutputCheck
@@ -150,6 +150,23 @@ def test_the_grammar_and_the_check_together_allow_exactly_what_a_pattern_does(pa
 )
 def test_schemas_as_people_write_them(schema, right, wrong):
     assert (fits(right, schema), fits(wrong, schema)) == (True, False)
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(
+    st.sampled_from(["a", "pattern", "default", "enum", "const", "$ref", "$id", "properties"]),
+    st.sampled_from(["#/$defs/zip", "#code", "urn:x:root#code", "urn:x:root#/$defs/zip", "urn:x:other"]),
+    st.sampled_from([1, {"$ref": "#/$defs/zip"}, [{"pattern": "a", "title": "b"}]]),
+)
+@example("a", "#code", {"$ref": "#/$defs/zip"})
+def test_the_check_follows_any_reference_and_takes_no_name_or_constant_for_a_keyword(name, reference, constant):
+    schema = {
+        "$id": "urn:x:root",
+        "$defs": {"zip": {**ZIP, "$anchor": "code"}, "other": {**ZIP, "$id": "urn:x:other"}},
+        "properties": {name: {"$ref": reference}, "fixed": {"const": constant}},
+    }
+    assert fits({name: "60200", "fixed": constant}, schema)
+    assert not fits({name: "00000", "fixed": constant}, schema)
 
 
 def test_a_schema_cannot_make_the_check_take_exponential_time():

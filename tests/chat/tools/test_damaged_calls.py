@@ -306,6 +306,19 @@ def test_a_value_may_mention_the_tags_of_a_call(name, value):
         ({"type": "any"}, "[1]", [1]),
         ({"pattern": "^[0-9]+$"}, "12", "12"),
         ({"$ref": "#/$defs/Absent", "type": "string"}, "12", "12"),
+        ({"$ref": "#code", "$defs": {"Code": {"$anchor": "code", "type": "string"}}}, "12", "12"),
+        ({"oneOf": [{"type": "number"}, {"type": "integer"}, {"type": "string"}]}, "3", 3),
+        ({"oneOf": [{"properties": {"a": {}}, "type": "object"}, {"type": "object"}, {"type": "string"}]}, "{}", {}),
+        (
+            {
+                "anyOf": [
+                    {"items": {"type": "string"}, "type": "array"},
+                    {"type": "string", "pattern": r"^[\w-.\[\]]+$"},
+                ]
+            },
+            "[1]",
+            "[1]",
+        ),
     ],
 )
 def test_an_unquoted_value_gets_the_type_that_its_schema_implies(schema, text, value):
