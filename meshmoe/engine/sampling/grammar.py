@@ -247,7 +247,9 @@ class Grammars:
 
 
 def _line(text: str) -> str:
-    return " ".join(text.split())[:300]
+    """Shorten llguidance's message to one line, without its excerpt of a grammar that the user has not written."""
+    reason, *_ = re.split(r"\n *\d+ \| ", text)
+    return " ".join(re.sub(r"^at \d+\(\d+\): ", "", reason).split())[:300]
 
 
 def _refusal(what: str) -> RequestError:

@@ -9,6 +9,7 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.errors import RequestError
 from meshmoe.engine.sampling.grammar import Grammars
 from meshmoe.lab.models.tiny import byte_tokenizer
 
@@ -27,6 +28,14 @@ def test_any_token_is_none_that_ends_a_text() -> None:
         return found
 
     assert trio.run(allowed) == [False, False, False, True]
+
+
+def test_a_refusal_does_not_quote_the_grammar_that_was_built_for_the_tools():
+    with pytest.raises(RequestError) as refused:
+        generate('start: "a" value\nvalue: %json {"type": "array", "uniqueItems": true}', "a")
+    assert str(refused.value) == (
+        'tools, response_format: failed to compile JSON schema: Unimplemented keys: ["uniqueItems"]'
+    )
 
 
 def generate(grammar: str | dict[str, Any], preferred: str) -> str:
