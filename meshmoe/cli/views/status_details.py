@@ -166,9 +166,12 @@ def _custody(custody: CustodyStatus, part: str) -> Iterator[Paragraph]:
 
 def _routes(placement: PlacementStatus) -> Iterator[Paragraph]:
     """Say where the latest requests have run, and why."""
+    counts = Counter[str]()
     for request in placement.requests:
         routes = "; then ".join(f"{_route(route)}, because {route.reason}" for route in request.routes)
-        yield "Routes", f"a prompt of {plural(request.prompt_tokens, 'token')} ran {routes}", ""
+        counts[f"of {plural(request.prompt_tokens, 'token')} ran {routes}"] += 1
+    for text, count in counts.items():
+        yield "Routes", f"{count} prompts {text}" if count > 1 else f"a prompt {text}", ""
 
 
 def _route(route: RouteStatus) -> str:

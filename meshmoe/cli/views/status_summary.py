@@ -45,10 +45,10 @@ def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, 
     With ``verbose``, it leaves out nothing of the activity, and does not advise ``-v``.
     """
     headlines = list(_headlines(status))
-    for paragraph in _activity(status):
-        if not verbose and len(list(labeled([*headlines, paragraph], width))) > _HEADLINES_MAX:
+    for topic in _activity(status):
+        if not verbose and len(list(labeled([*headlines, *topic], width))) > _HEADLINES_MAX:
             break
-        headlines.append(paragraph)
+        headlines += topic
     headlines += [paragraph_of(finding) for finding in findings_of(status) if not finding.is_detail]
     lines = list(labeled(headlines, width))
     if not status.peers:
@@ -75,18 +75,20 @@ def _headlines(status: NodeStatus) -> Iterator[Paragraph]:
         yield "Speed", _speed(status), ""
 
 
-def _activity(status: NodeStatus) -> Iterator[Paragraph]:
-    """Say what runs in the whole mesh, and who has used it. Usage is left out if only the owner has any."""
+def _activity(status: NodeStatus) -> Iterator[list[Paragraph]]:
+    """Say what runs in the whole mesh, and who has used it. Usage is left out if only the owner has any.
+
+    Each topic is a list, because a part of it would pass for the whole.
+    """
     running = sum(key.running for key in status.usage)
     waiting = sum(key.waiting for key in status.usage)
     if running or waiting:
-        yield "Requests", f"{running:,} running and {waiting:,} waiting in the whole mesh", ""
+        yield [("Requests", f"{running:,} running and {waiting:,} waiting in the whole mesh", "")]
     if loaded := [f"{model.name} on {model.node}" for model in status.local_models if model.memory_bytes]:
-        yield "Loaded", in_words(loaded), ""
+        yield [("Loaded", in_words(loaded), "")]
     if any(key.name != "owner" for key in status.usage):
-        for key in status.usage:
-            yield "Usage", _usage(key), ""
-        yield "Usage", f"counted since {time.strftime('%Y-%m-%d %H:%M', time.localtime(status.usage_since_s))}", ""
+        since = f"counted since {time.strftime('%Y-%m-%d %H:%M', time.localtime(status.usage_since_s))}"
+        yield [("Usage", text, "") for text in (*map(_usage, status.usage), since)]
 
 
 def _usage(key: KeyUsageStatus) -> str:

@@ -44,7 +44,9 @@ def losses_without(status: NodeStatus, peer: PeerStatus, name: str) -> list[str]
         losses.append(f"{name} may be needed for {in_words(list(peer.turn_needs))}, which the others cannot serve")
     elif too_large := [model for model, lack in peer.turn_needs.items() if lack == "memory"]:
         losses.append(f"without {name}, the others lack the memory for {in_words(too_large)}")
-    if peer.only_models and len(status.peers) > 1:
+    if peer.only_models and peer.last_seen_s is not None:  # Other absent members may have them too.
+        losses.append(f"{name} has {in_words(peer.only_models)}, which no running node has")
+    elif peer.only_models and len(status.peers) > 1:
         losses.append(f"only {peer.node} has {in_words(peer.only_models)}")
     if peer.gateway_for:
         losses.append(

@@ -139,11 +139,13 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
                     RouteStatus(ranges=[("b", 4, 8)], followers=[], reason="it is long"),
                     RouteStatus(ranges=[], followers=["b"], reason="it is fast"),
                 ],
-            )
+            ),
+            *2 * [RequestRoutes(prompt_tokens=5, routes=[RouteStatus(ranges=[], followers=[], reason="it is near")])],
         ],
     )
     text = shown(monkeypatch, status, 120, verbose=True)
     for words in (
+        "2 prompts of 5 tokens ran on this node, because it is near",
         "Placement changing: waiting for updates from b and c",
         "Waiting   5 s for layers 4-7 from b",
         "version 7, no better placement found",
@@ -348,6 +350,14 @@ def test_a_healthy_mesh_of_three_takes_twelve_lines_whatever_it_does(phase, name
     verbose = " ".join(line.plain for line in summary_lines(status, 80, verbose=True)) + details_of(status)
     for words in ("key-7: 1 running", "Org/Small-3", "node-2 adds", "Keep on node-0", "dial out", "in parallel"):
         assert words in verbose
+
+
+@pytest.mark.parametrize("count", range(1, 6))
+def test_the_summary_names_all_keys_or_none(count):
+    status = healthy(3)
+    usage = KeyUsageStatus(name="", running=0, waiting=0, requests=5, prompt_tokens=100, completion_tokens=100)
+    status.usage = [replace(usage, name=f"key-{number}") for number in range(count)]
+    assert sum("key-" in line.plain for line in summary_lines(status, 120)) == (count if count <= 2 else 0)
 
 
 def test_loading_is_named_with_the_time_left() -> None:

@@ -279,7 +279,7 @@ async def test_after_a_power_cut_the_refusal_names_the_machine_that_is_still_off
         assert refused.status_code == 503
         assert refused.json()["error"]["message"].endswith(": start attic")
         screen = " ".join(" ".join(line.plain for line in summary_lines(home.desk.status(), 80)).split())
-        assert ("that no running node has" if model == "default" else f"only attic has {model}") in screen
+        assert ("that no running node has" if model == "default" else f"it has {model}, which no") in screen
 
         await home.start_holder("attic")
         await home.knows("attic")
