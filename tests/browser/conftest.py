@@ -26,6 +26,9 @@ WAIT_MS_MAX = int(os.environ.get("MESHMOE_BROWSER_WAIT_MS", "300000"))
 NODE_IS_GONE = re.compile(r"net::ERR_(CONNECTION_|EMPTY_RESPONSE|INCOMPLETE_CHUNKED|CONTENT_LENGTH|SOCKET_)")
 """A page outlives the node of its test, and any request may be under way when that stops."""
 
+ESTIMATE_IS_LATE = re.compile(r"status of 404 .* at \S+/mesh/models/")
+"""The page estimates each model's fit after a change, and expects that the next change may overtake that request."""
+
 
 @pytest.fixture(scope="module")
 def playwright() -> Iterator[Playwright]:
@@ -56,8 +59,10 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
 
     def note(said: ConsoleMessage) -> None:
         is_status = "net::ERR_" in said.text and re.search(r"/mesh/(status|chats)", said.location["url"])
-        if said.type in ("error", "warning") and not is_status and not NODE_IS_GONE.search(said.text):
-            problems.append(f"{said.text} at {said.location['url']}")
+        problem = f"{said.text} at {said.location['url']}"
+        is_expected = is_status or NODE_IS_GONE.search(problem) or ESTIMATE_IS_LATE.search(problem)
+        if said.type in ("error", "warning") and not is_expected:
+            problems.append(problem)
 
     def open_page(url: str, beside: Page | None = None, **options: Any) -> Page:
         options = {"viewport": {"width": 1280, "height": 1000}, **options}

@@ -110,8 +110,6 @@ def test_the_model_that_a_node_began_with_can_be_deleted_after_a_switch(opened, 
     laptop.hub.directory = tiny(seed=1)
     laptop.machine.type("meshmoe join --model Org/First")
     page = models_page(opened, laptop.machine)
-    # The page estimates the model's fit again after each change, and that request fails if the deletion overtakes it.
-    page.route("**/mesh/models/*First", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
     press(page, NAME, "Share")
     expect(card(page, "Tiny")).to_contain_text("Shared by the mesh · loaded")
     press(page, "First", "Stop sharing")  # shared models take turns until then
