@@ -9,6 +9,12 @@ from types import CodeType
 
 def plant(file, right, wrong):
     """Replace the code of the function that contains a text."""
+    function, code = changed_function(file, right, wrong)
+    function.__code__ = code
+
+
+def changed_function(file, right, wrong):
+    """Return the function that contains a text, and its code with another text."""
     module = import_module("meshmoe." + file.removesuffix(".py").replace("/", "."))
     source = Path(module.__file__).read_text(encoding="utf-8")
     assert source.count(right) == 1, f"{file} has changed"
@@ -19,14 +25,15 @@ def plant(file, right, wrong):
     function = module
     for part in name.split("."):
         function = vars(function)[part]
-    inspect.unwrap(getattr(function, "fget", function)).__code__ = after[name]
+    return inspect.unwrap(getattr(function, "fget", function)), after[name]
 
 
 def functions(code):
     """Return the code of the functions and methods in a module's or a class's code, by qualified name."""
     found = {}
     for inner in code.co_consts:
-        if isinstance(inner, CodeType):
+        # The code of a function's annotations changes with the position at which the function ends.
+        if isinstance(inner, CodeType) and inner.co_name != "__annotate__":
             found |= {inner.co_qualname: inner} if inner.co_flags & inspect.CO_NEWLOCALS else functions(inner)
     return found
 

@@ -3,8 +3,8 @@
 Each fault is planted in the memory of a forked process, which runs seeds until one fails. The time is CPU time, without
 loading the models. A failing seed counts only if it passes without the fault.
 
-With ``--seed 20000``, it finds 18 of them within two minutes each, on one core of a 2.0 GHz Xeon with AVX-512. It
-misses a repair from the wrong rows, and a recurrent state that goes back too far.
+With ``--seed 20000``, it finds 17 of them within two minutes each, on one core of an EPYC with AVX-512. It misses a
+refused request that is not woken, and a recurrent state that goes back too far.
 """
 
 import argparse
