@@ -4,8 +4,8 @@ The candidates come from the best layer ranges (`meshmoe.mesh.placement.search.l
 experts that are called together go to different nodes, so that no node computes many for one token. Spare capacity goes
 first to experts that no node holds, and then to the most called experts of the layers that the node already computes.
 
-In further candidates, each node holds what its own requests call (`meshmoe.mesh.placement.search.locality`), or the
-fastest node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
+In further candidates, all or some nodes hold what their own requests call (`meshmoe.mesh.placement.search.locality`),
+or the fastest node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
 
 Candidates are ranked by `cost_s`: the time per request, penalties for experts with only one holder and for cuts that
 cannot move (`meshmoe.mesh.placement.search.overlaps`), the time to move the weights and their layers' KV cache, and a
@@ -200,8 +200,26 @@ def _searched_plans(
     if mesh.demand is not None and len(mesh.nodes) > 1:
         # If the memory suffices to survive a node's failure, locality must not take that away.
         copies = 2 if mesh.capacity_bytes.sum() >= 2 * mesh.model.total_bytes else 1
-        plans.append(_priced(mesh, local_placement(mesh, mesh.demand, copies, current), current))
+        local = _priced(mesh, local_placement(mesh, mesh.demand, copies, current), current)
+        plans += [local, *_mixed_plans(mesh, current, local, _cheapest(plans), rng)]
     return plans
+
+
+def _mixed_plans(
+    mesh: MeshCosts, current: Mask, local: _Priced, ranged: _Priced, rng: np.random.Generator
+) -> list[_Priced]:
+    """Return a plan in which only the nodes that gain from it hold what they call, and the others have layer ranges."""
+    is_local = np.array(list(map(SETTINGS.is_faster, local.token_s, ranged.token_s)))
+    capacity_bytes = np.where(is_local, 0, mesh.capacity_bytes)
+    if not is_local.any() or capacity_bytes.sum() < mesh.model.total_bytes:
+        return []
+    others = with_capacity(mesh, capacity_bytes)
+    result, *_ = best_results(others, current, rng)
+    held = assign_experts(others, current, result.teams, parts_of(others, result))
+    held = filled(others, held, np.flatnonzero(~is_local).tolist())
+    held[is_local] = local.held[is_local]
+    # One narrow workload must not wait for the others: test_a_narrow_workload_stays_at_home_beside_broad_ones.
+    return [_priced(mesh, held, current)]
 
 
 def _centered_plans(mesh: MeshCosts, current: Mask, plans: Sequence[_Priced]) -> list[_Priced]:

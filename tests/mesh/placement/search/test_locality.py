@@ -29,6 +29,19 @@ def test_distinct_workloads_stay_at_home():
     assert stays_home(demand_of())
 
 
+@pytest.mark.parametrize("narrow", range(3))
+def test_a_narrow_workload_stays_at_home_beside_broad_ones(narrow):
+    graph = graph_with(0.6)
+    planned = agreed(MODEL, graph)
+    name = list(graph)[narrow]
+    planned.demand |= demand_of(spread=44) | {name: demand_of()[name]}
+    planned.used({one: OwnUse(version=1) for one in graph})
+    planned.rest()
+    mesh = PlannerView(graph, {}, planned.demand, OwnUse(), True).mesh(MODEL, prompt_rows=0.0)
+    routes = token_times(mesh, planned.held()).at
+    assert [bool((route == home).all()) for home, route in enumerate(routes)] == [home == narrow for home in range(3)]
+
+
 def test_workloads_that_use_all_experts_get_layer_ranges():
     assert not stays_home(demand_of(spread=48))
 
