@@ -39,12 +39,8 @@ _TOOLS = ".ci/replica-tools"
 _COMPILE_SANITIZED = shlex.join([sys.executable, "-m", "tests.ci.sanitized"])
 
 _SLOW_IN_CI = (
-    "tests/api",
     "tests/browser",
     "tests/docs",
-    "tests/engine/pipeline",
-    "tests/model/ollama/test_catalog.py",
-    "tests/node/local/catalog",
     "tests/processes/test_gpu.py",
     "tests/processes/test_groups.py",
     "tests/processes/test_moving.py",
