@@ -231,6 +231,34 @@ def test_a_draft_does_not_pass_to_the_next_person(opened, tmp_path):
     opened.problems[:] = [text for text in opened.problems if "status of 409" not in text]
 
 
+ARRIVING_LATE = """(session) => {
+  const open = indexedDB.open;
+  indexedDB.open = (...words) => {
+    indexedDB.open = open;
+    localStorage.setItem("meshmoe-session", session);
+    return indexedDB.open(...words);
+  };
+}"""
+"""Store a session while the page next looks for its key. Another tab's write may arrive after that tab's lock."""
+
+
+@pytest.mark.parametrize("is_loading", [False, True])
+def test_a_tab_keeps_the_session_that_another_has_just_stored(opened, tmp_path, is_loading):
+    with node(tmp_path) as served:
+        first = opened(url_of(served))
+        sign_in(first)
+        expect(first.get_by_role("button", name="Sign out")).to_be_visible()
+        (session,) = first.evaluate(READABLE)
+        page = opened(url_of(served))
+        expect(page.locator("#key-form")).to_be_visible()
+        if is_loading:
+            page.add_init_script(f"({ARRIVING_LATE})({json.dumps(session)})")
+            page.reload()
+        else:
+            page.evaluate(ARRIVING_LATE, session)
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+
+
 @pytest.mark.parametrize("who", ["owner", "key"])
 def test_signing_out_clears_the_drafts_and_ends_the_access_of_this_browser_only(opened, tmp_path, who):
     with node(tmp_path) as served:

@@ -32,6 +32,7 @@ export async function session() {
   return localStorage.getItem(SESSION);
 }
 
+/** Another tab's session can arrive after that tab has released the lock, so look for one after the last `await`. */
 function setSession(value) {
   if (value) localStorage.setItem(SESSION, value);
   else localStorage.removeItem(SESSION);
@@ -80,7 +81,10 @@ export function resumeAccess() {
     const ownersKey = localStorage.getItem(EARLIER_OWNERS_KEY);
     if (ownersKey && canSign) await keep(ownersKey);
     localStorage.removeItem(EARLIER_OWNERS_KEY);
-    if (ownersKey || !localStorage.getItem(SESSION)) setSession(await proof());
+    const needsProof = () => ownersKey || !localStorage.getItem(SESSION);
+    if (!needsProof()) return;
+    const signed = await proof();
+    if (needsProof()) setSession(signed);
   });
   const apiKey = sessionStorage.getItem(EARLIER_API_KEY);
   sessionStorage.removeItem(EARLIER_API_KEY);
@@ -139,8 +143,8 @@ export function renew(sent, needsOwnKey) {
   return change(async () => {
     refused.add(sent);
     const isUntried = (one) => one && !refused.has(one);
-    if (isUntried(localStorage.getItem(SESSION))) return true; // another request has renewed it
     const signed = await proof();
+    if (isUntried(localStorage.getItem(SESSION))) return true; // another request has renewed it
     if (isUntried(signed) || !needsOwnKey) {
       setSession(isUntried(signed) ? signed : null);
       return localStorage.getItem(SESSION) !== sent;
