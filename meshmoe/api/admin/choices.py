@@ -15,7 +15,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import registry_of
 from meshmoe.api.pulling import may_change_models
-from meshmoe.core.errors import RequestError
+from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
 from meshmoe.library.inventory import ModelRow, list_models
@@ -194,12 +194,23 @@ async def one_choice(request: Request) -> JsonResponse:
     status: NodeStatus = request.app.state.feed.status()
     if status.model is not None and name == status.model.name:
         return JsonResponse(_of_served(status, status.model.context_tokens or status.model.model_context_tokens))
+    model = await _named(request, name)
+    try:
+        return JsonResponse(await choices.estimate(request, model, status))
+    except (MeshmoeError, OSError):
+        async with registry_of(request).changing:  # A deletion may have taken its files, and then it is not found.
+            await _named(request, name)
+        raise
+
+
+async def _named(request: Request, name: str) -> Copy | RecommendedModel:
+    """Find a model on this machine, or else a recommended one. Raises `RequestError` if there is none."""
     found = resolve(name, await registry_of(request).shareable(), Match.FULL, among=has_files)
     model = found or recommended_model(name) or recommended_as(name)
     if model is None:
         what = f"the model {name[:NAME_CHARS_MAX]!r} is neither on this machine nor recommended"
         raise RequestError(what, code="model_not_found", http_status=404)
-    return JsonResponse(await choices.estimate(request, model, status))
+    return model
 
 
 def _of_served(status: NodeStatus, context_tokens: int) -> ModelEstimate:

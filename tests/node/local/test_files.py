@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from meshmoe.library.places import find_model
+from meshmoe.model.store.partial import open_model
 from meshmoe.node.local import identity
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, Weights
 from tests.model.gguf.gguf_variants import FIXTURES
@@ -91,6 +92,21 @@ async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_nam
         assert await downloaded() == {"Org/Small"}
         rows = (await client.get("/mesh/models")).json()["catalog"]
         assert [row["state"] for row in rows if row["name"] == first] == ["waiting"]
+
+
+@in_trio
+async def test_a_model_that_is_deleted_during_its_estimate_is_not_found(tiny, tmp_path, monkeypatch):
+    path = install(tiny(seed=1), tmp_path / "models", "Org/Small")
+
+    def after_deletion(*arguments):
+        shutil.rmtree(path)
+        return open_model(*arguments)
+
+    monkeypatch.setattr("meshmoe.api.admin.choices.open_model", after_deletion)
+    async with open_test_mesh(tmp_path) as mesh:
+        client = await client_of(await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models"), mesh)
+        response = await client.get("/mesh/models/Org/Small")
+    assert (response.status_code, response.json()["error"]["code"]) == (404, "model_not_found")
 
 
 def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, monkeypatch):
