@@ -13,6 +13,7 @@ import msgspec
 
 from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
 from meshmoe.mesh.switching.records import Ledger, ModelRef
+from meshmoe.model.files.local import is_unfinished
 
 logger = logging.getLogger(__name__)
 
@@ -43,10 +44,12 @@ class KnownModel(msgspec.Struct, frozen=True):
     ollama_name: str = ""
 
     def has_files(self) -> bool:
-        """Return whether there is still a model at its path."""
+        """Return whether there is still a model at its path. One that is being downloaded there again is none."""
         path = Path(self.path)
         with suppress(OSError):
-            return bool(self.path) and (path.is_file() or (path / "config.json").exists() or bool(gguf_files(path)))
+            if self.path and path.is_dir():
+                return ((path / "config.json").exists() or bool(gguf_files(path))) and not is_unfinished(path)
+            return path.is_file()
         return False
 
 

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from meshmoe.library.history import KnownModel
 from meshmoe.library.places import find_model
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local import identity
@@ -107,6 +108,15 @@ async def test_a_model_that_is_deleted_during_its_estimate_is_not_found(tiny, tm
         client = await client_of(await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models"), mesh)
         response = await client.get("/mesh/models/Org/Small")
     assert (response.status_code, response.json()["error"]["code"]) == (404, "model_not_found")
+
+
+@pytest.mark.parametrize("missing", ["config.json", "model.safetensors"])
+def test_a_served_model_has_no_files_while_it_is_downloaded_again(tiny, tmp_path, missing):
+    path = install(tiny(), tmp_path / "models", "Org/Small")
+    known = KnownModel(ref=None, path=str(path))
+    assert known.has_files()
+    (path / missing).unlink()
+    assert not known.has_files()
 
 
 def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, monkeypatch):
