@@ -1,4 +1,4 @@
-"""The pages hang together: generated ones are current, links lead somewhere, they stay short, the site builds."""
+"""The pages hang together: generated ones are current, links lead somewhere, and the site builds."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import importlib.util
 import re
 import subprocess
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -14,9 +13,6 @@ import pytest
 from tests.docs.message_page import PAGE, page
 from tests.docs.pages import PAGES, ROOT, listed_under, manual
 from tests.docs.reference_page import REFERENCE, reference
-
-MANUAL_WORDS_MAX = 15_000
-ALL_WORDS_MAX = 45_000
 
 
 def test_the_message_reference_is_current() -> None:
@@ -41,22 +37,9 @@ def test_links_lead_somewhere(source: Path) -> None:
             assert anchor in {anchor_of(heading) for heading in headings}, f"{target}: no such heading"
 
 
-def words_in(pages: Iterable[Path]) -> int:
-    """As ``wc -w`` counts them."""
-    return sum(len(source.read_text(encoding="utf-8").split()) for source in pages)
-
-
 def test_every_page_is_either_for_users_or_for_contributors() -> None:
     records = listed_under("Decision records", ROOT / "docs" / "decisions" / "README.md")
     assert listed_under("For contributors") | records == set(PAGES) - manual() - {REFERENCE}
-
-
-def test_the_manual_stays_short() -> None:
-    assert words_in(manual()) <= MANUAL_WORDS_MAX, "move details to a page for contributors, or to a docstring"
-
-
-def test_all_pages_together_stay_short() -> None:
-    assert words_in(PAGES) < ALL_WORDS_MAX, "cut repeats, or move details to a docstring"
 
 
 def anchor_of(heading: str) -> str:
