@@ -70,7 +70,8 @@ RESERVE_BYTES_MIN = 512 << 20
 """The least memory that a node leaves free on a GPU, for working buffers and other programs."""
 
 NO_GPU = 100
-"""The driver's error code for a machine without a GPU."""
+OUT_OF_MEMORY = 2
+"""The driver's error codes for a machine without a GPU, and for an allocation that does not fit."""
 
 
 class GpuError(MeshmoeError):
@@ -96,7 +97,7 @@ class GpuError(MeshmoeError):
     @property
     def out_of_memory(self) -> bool:
         """Whether the GPU ran out of memory and is otherwise intact."""
-        return self.code == 2
+        return self.code == OUT_OF_MEMORY
 
 
 class NoCompilerError(GpuError):

@@ -9,6 +9,7 @@ __lazy_modules__ = [
     "meshmoe.lab.bench.servers.rows",
     "meshmoe.lab.bench.servers.server",
     "meshmoe.lab.bench.servers.timing",
+    "meshmoe.lab.emulation.smaller_gpu",
     "trio",
 ]
 
@@ -41,6 +42,7 @@ from meshmoe.lab.bench.servers.mesh_server import MeshOptions, MeshServer
 from meshmoe.lab.bench.servers.rows import SCRIPT_FILE, Workload
 from meshmoe.lab.bench.servers.server import Server
 from meshmoe.lab.bench.servers.timing import measure, results_table
+from meshmoe.lab.emulation.smaller_gpu import command_prefix
 
 _USUAL_ROWS = ("prefill", "decode", "burst", "restart")
 _FURTHER_ROWS = ("concurrent", "pause", "text", "image", "embed", "memory", "reload", "slowed", "join", "crash")
@@ -66,6 +68,7 @@ _REPLAYED_TOKENS_MAX = 128
 @click.option("--cores", type=click.IntRange(1), help="Cores of each machine.  [default: an equal share of all]")
 @click.option("--memory", metavar="SIZE", help="Limit each machine's memory. Starts then find an empty page cache.")
 @click.option("--disk-rate", metavar="RATE", help="Limit the reads of the first machine's disk, as in 100MB/s.")
+@click.option("--vram", metavar="SIZE", help="Give each node a GPU with only this much memory, as in 11.5GiB.")
 @click.option("--capacity", metavar="SIZE", help="The capacity of each node, if there are several, as in 60%.")
 @click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for every node.")
 @option("--node", "node_flags", type=(_NODE, str), multiple=True, metavar="N FLAGS", help="Further flags for node N.")
@@ -135,6 +138,10 @@ def http(model: Path, **options: Any) -> None:
     Two nodes that a model fits only together, against one that has the memory:
       meshmoe bench http MODEL.gguf --nodes 1 --nodes 2 --capacity 60% \\
         --row prefill --row decode --row concurrent --streams 4 --streams 16
+
+    \b
+    Two gaming PCs against one, which share a large GPU here:
+      meshmoe bench http MODEL.gguf --nodes 1 --nodes 2 --link gbe --vram 11.5GiB
     """
     workload = _workload(options)
     mesh = _mesh_options(options, workload)
@@ -222,6 +229,10 @@ def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:
     is_shared = not (options["unshared"] or {"embed", "reload"} & set(workload.rows))
     if options["owner"] and not is_shared:
         raise ConfigError("--files is for a shared model, because the other nodes fetch it from the mesh: omit it")
+    try:
+        prefix = command_prefix(parse_memory_size(options["vram"])) if options["vram"] else []
+    except ConfigError as error:
+        raise ConfigError(f"--vram: {error}") from None
     return MeshOptions(
         flags=[split_flags("--join", options["join"])],
         node_flags={number - 1: split_flags("--node", flags) for number, flags in options["node_flags"]},
@@ -229,6 +240,7 @@ def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:
         owner=options["owner"] - 1 if options["owner"] else None,
         asked=options["asked"] - 1,
         checkout=options["checkout"],
+        prefix=prefix,
     )
 
 

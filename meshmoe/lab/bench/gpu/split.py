@@ -8,7 +8,6 @@ take turns on the GPU, so separate machines would overlap their chunks better.
 from __future__ import annotations
 
 import random
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,6 +20,7 @@ from meshmoe.core.resources import cores
 from meshmoe.core.units import format_size
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, StreamedAnswer, ask
 from meshmoe.lab.bench.output import Progress
+from meshmoe.lab.emulation.smaller_gpu import command_prefix
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, is_calm, open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.library.needs import needs_of
@@ -96,7 +96,7 @@ def _add_nodes(mesh: LocalMesh, device: str, path: Path, checkpoint: Checkpoint,
     flags += ["--kv-cache", str(kv_bytes), "--threads", str(threads)]
     nodes = [mesh.add(name, *flags) for name in ("single", "first", "second")]
     for node in nodes:
-        node.prefix = [sys.executable, "-m", "meshmoe.lab.emulation.smaller_gpu", str(limit_bytes)]
+        node.prefix = command_prefix(limit_bytes)
     return nodes
 
 
