@@ -36,7 +36,7 @@ class Extensions(msgspec.Struct, frozen=True):
 
     Attributes:
         token_ids: Whether to report the ids of the generated tokens along with their text.
-        drafts: The speculative decoding mode, as for ``meshmoe join --drafts``: ``auto``, ``serial``, ``off``,
+        drafts: The speculative decoding mode, as for ``meshmoe join --drafts``: ``auto``, ``off``,
             ``lookup`` or a number. Defaults to the node's setting.
         date: The day that a chat template takes for today. Defaults to today in UTC.
     """

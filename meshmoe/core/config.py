@@ -266,6 +266,9 @@ def setting_key(text: str) -> str:
 _RENAMED_KEYS = {"pictures-from": "images-from"}
 """The keys that stored settings may still have, with their present names."""
 
+_RENAMED_VALUES = {("drafts", "serial"): "auto"}
+"""Likewise for values, by key."""
+
 
 def parse_settings(text: str) -> list[Setting]:
     """Split a TOML file without tables into its statements.
@@ -326,4 +329,4 @@ def _checked(key: str, lines: range, value: Any, source: str) -> Setting:
         return Setting(key, lines, problem="has backslashes in double quotes: use single quotes, as in 'D:\\models'")
     if isinstance(value, list):
         return Setting(key, lines, texts)
-    return Setting(key, lines, value if isinstance(value, bool) else texts[0])
+    return Setting(key, lines, value if isinstance(value, bool) else _RENAMED_VALUES.get((key, texts[0]), texts[0]))

@@ -96,7 +96,7 @@ def parse_draft_mode(text: str) -> DraftMode:
         ConfigError: The text is none of these.
     """
     match text:
-        case "auto" | "serial":  # Stored settings may have the second.
+        case "auto":
             return AUTO
         case "off" | "0":
             return OFF

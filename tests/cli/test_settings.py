@@ -105,6 +105,12 @@ def test_a_stored_key_with_its_earlier_name_is_read(file, joined):
     assert joined().images_from == ("https://example.com/",)
 
 
+def test_only_a_stored_setting_may_have_the_earlier_name_of_a_draft_mode(file, invoke, joined):
+    file.write_text("drafts = 'serial'")
+    assert joined().drafts.kind == "auto"
+    assert "invalid drafts setting 'serial'" in invoke("join", "--drafts", "serial").stderr
+
+
 def test_set_and_unset_keep_the_rest_of_the_file(file, invoke, joined):
     file.write_text("# mine\nsystem = [\n'b']\nhtpp = 1\nname = 'a'  # short\n")
     for command in (

@@ -82,7 +82,7 @@ def draw_machines(rng: Random, model: Model, focus: Focus) -> list[Machine]:
     for name in names:
         is_stage = has_stage and name == _STAGE
         own = model.drafting[-1] if all_draft else rng.choice((model.plain, *model.drafting))
-        drafts = "auto" if all_draft else rng.choice(("auto", "auto", "auto", "off", "lookup", "2", "serial"))
+        drafts = "auto" if all_draft else rng.choice(("auto", "auto", "auto", "off", "lookup", "2", "auto"))
         limits = EngineLimits(
             active_max=rng.choice((3, 24, 24)),
             events_max=32 if all_draft else rng.choice((4, 4, 6, 32, 32)),
