@@ -1,14 +1,14 @@
 """Checks a running node's weight files again, to find what has changed since they were loaded.
 
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
-every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.loading.reloader` replaces
+every few seconds. Content is read slowly, and more slowly still on a busy node. `meshmoe.loading.reloader` replaces
 an expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
 mapped trunk is damaged stops, and packs that file again at its next start. `meshmoe.sharing.weights.damage` discards
 what the damaged weights have computed.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
-MiB/s, after the node has rested nine times as long as that takes. Damage on the disk shows only once the operating
-system has dropped its intact copy from the page cache.
+MiB/s, or at 2 MiB/s on a busy node, after a rest that is nine times as long as an idle node's reading. Damage on the
+disk shows only once the operating system has dropped its intact copy from the page cache.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ _FILES_WHEN_BUSY = 64
 """How many files' sizes and times are compared at each look."""
 
 _READ_BYTES_PER_S = 16 << 20
+_BUSY_SLOWDOWN = 8
+"""A busy node reads this many times as slowly, so that requests keep its CPU and its disk."""
 
 _REST_FACTOR = 9
 _REST_S_MIN = 10.0
@@ -79,7 +81,7 @@ class FileChecks:
             files: The files to check.
             pool: The resident experts.
             intake: Reports lost experts to custody; None for a model that is not shared.
-            engine: Content is read only while it is idle.
+            engine: Content is read faster while it is idle.
             guard: Protects requests from the damage that is found.
             on_damage: Receives each resident expert whose weights have changed.
             fetch: Fetches a unit from peers into a store.
@@ -221,9 +223,10 @@ class FileChecks:
 
     async def _pause_for(self, size_bytes: int) -> None:
         """Wait until this many bytes may be read."""
-        await trio.sleep(size_bytes / _READ_BYTES_PER_S)
-        while not self._is_idle():  # noqa: ASYNC110
-            await trio.sleep(_LOOK_S)
+        for _ in range(_BUSY_SLOWDOWN):
+            await trio.sleep(size_bytes / _READ_BYTES_PER_S)
+            if self._is_idle():
+                return
 
     async def _check_mapped_trunk(self, file: MappedFile) -> None:
         if not await trio.to_thread.run_sync(file.is_intact):

@@ -36,7 +36,9 @@ def flip_silently(path) -> None:
 
 
 @pytest.mark.slow
-def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch, is_idle):
+    monkeypatch.setattr(rechecks.FileChecks, "_is_idle", lambda _: is_idle)
     map_small_experts(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
     monkeypatch.setattr(rechecks, "_REST_S_MIN", 0.1)
