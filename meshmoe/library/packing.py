@@ -11,6 +11,7 @@ from pathlib import Path
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import PACKED
 from meshmoe.core.resources import cores, memory
+from meshmoe.encoders.vision.mmproj import mmproj_digest
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.loaded_model import Rounding, load_model
 from meshmoe.library.needs import DTYPES, needs_of
@@ -51,6 +52,7 @@ def _pack(
     progress(_ACTIVITY, 0, total_bytes)
     digest = source.manifest(cache_dir=cache_dir).model_digest
     source.encoder_digest(cache_dir=cache_dir)
+    mmproj_digest(source, cache_dir)
     note_custody(path, cache_dir, digest)  # From this note, `meshmoe rm` learns which packed copy to delete.
     files = partial(PackedFiles, cache_dir / PACKED, model_name(path), digest)
     model = load_model(source, DTYPES.get(dtype), weights=weights, files=files, mtp=True, has_all_experts=True)

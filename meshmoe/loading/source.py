@@ -17,6 +17,7 @@ from meshmoe.core.files import lock_directory, model_path
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
+from meshmoe.encoders.vision.mmproj import mmproj_digest
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.library.hub_cache import cached_repository
@@ -55,7 +56,8 @@ class ModelSource:
         name: The name under which the API lists the model.
         whole: Whether the whole model is on this node's disk.
         origin: The model's name on a hub, as in `Welcome`.
-        encoder_digest: The digest of the model's vision encoder in hex, or empty.
+        encoder_digest: The digest of the model's vision encoder in hex, or empty. For GGUF, that of its mmproj file.
+        mesh_encoder_digest: The one that the mesh has reported, or empty.
         path: The path that a user gave for the model; None if its weights came from peers.
         hub_name: Its name on a hub without a commit, where ``origin`` is empty because nothing may be downloaded.
         share: After a switch, the experts that this node has prepared to hold, unless it can hold all of them.
@@ -71,6 +73,7 @@ class ModelSource:
     whole: bool
     origin: str = ""
     encoder_digest: str = ""
+    mesh_encoder_digest: str = ""
     path: Path | None = None
     hub_name: str = ""
     share: tuple[ExpertId, ...] = ()
@@ -87,9 +90,25 @@ class ModelSource:
     def has_encoder(self, digest: str | None) -> bool:
         """Return whether its vision encoder and image settings are the mesh's. ``digest`` is None if that is unknown.
 
-        The model's digest covers neither, although they decide the answers about images.
+        The model's digest covers neither, although they decide the answers about images. Any GGUF copy will do,
+        because peers could not supply a better encoder for it.
         """
-        return digest in (None, self.encoder_digest)
+        return digest in (None, self.encoder_digest) or self.source.layout.gguf is not None
+
+    @property
+    def announced_encoder_digest(self) -> str | None:
+        """The digest of the mesh's vision encoder, as this node passes it on. None if it knows of none."""
+        return self.mesh_encoder_digest or self.encoder_digest or None
+
+    @property
+    def encoder_mismatch(self) -> str:
+        """Why this node must refuse images, if its vision encoder is not the mesh's. Otherwise it is empty."""
+        if not self.encoder_digest or self.mesh_encoder_digest in ("", self.encoder_digest):
+            return ""
+        return (
+            "this node's vision encoder differs from the mesh's: send images to another node, or give this one the "
+            "same revision of the model and restart it"
+        )
 
 
 async def _read_headers(directory: Path, cache_dir: Path) -> Checkpoint:
@@ -130,13 +149,14 @@ async def open_checkpoint(
         manifest = await trio.to_thread.run_sync(checkpoint.provisional_manifest if is_provisional else hashing)
 
     def describe() -> ModelSource:
+        encoder_digest = checkpoint.encoder_digest(cache_dir=cache_dir) or mmproj_digest(checkpoint, cache_dir)
         return ModelSource(
             checkpoint,
             manifest,
             model_name(directory),
             whole=True,
             origin=_origin_of(directory),
-            encoder_digest=checkpoint.encoder_digest(cache_dir=cache_dir).hex(),
+            encoder_digest=encoder_digest.hex(),
             path=directory,
             hub_name=cached_repository(Path(checkpoint.origin)),
             places=_places_of(Path(checkpoint.origin)),

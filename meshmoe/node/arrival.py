@@ -368,6 +368,8 @@ class Arrival:
         if (welcome := self.welcome) is None:
             assert source is not None
             network.fetch_weights_of(source.manifest.model_digest)
+            if wanted is not None and self._is_connected and _tracked(network):  # it follows a switch
+                source = dataclasses.replace(source, mesh_encoder_digest=wanted.encoder_digest or "")
         else:
             network.fetch_weights_of(welcome.model_digest)
             if wanted is not None:

@@ -219,6 +219,7 @@ class EnginePlan:
             settings.image_tokens,
             threads=max(settings.threads, settings.threads_max),
             gpus=encoder_gpus(settings.device),
+            refusal=self.source.encoder_mismatch,
         )
 
 

@@ -72,7 +72,7 @@ class Greetings:
             arithmetic=network.basis.arithmetic if network.basis is not None else "",
             model_origin=source.origin,
             hub_name=source.hub_name[:NAME_CHARS_MAX],
-            encoder_digest=source.encoder_digest or None,
+            encoder_digest=source.announced_encoder_digest,
             ledger=self._ledger(),
         )
 

@@ -24,7 +24,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from meshmoe.core.checksums import generated_directory
+from meshmoe.core.checksums import file_checksum, generated_directory
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint
@@ -36,7 +36,7 @@ from meshmoe.model.formats.tensors import SINGLE_FILE
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.gguf.matrices import gguf_matrix, is_scale, read_factor
 from meshmoe.model.gguf.ollama_encoder import BundledEncoder, has_encoder
-from meshmoe.model.store.manifest import fingerprint
+from meshmoe.model.store.manifest import cached_digest, fingerprint
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
 from meshmoe.native.matrix import dequantize
 
@@ -452,6 +452,17 @@ def find_mmproj(source: Checkpoint) -> Mmproj | None:
             f"this model's vision encoder is not supported: {found.path.name} is of the type {found.kind}"
         )
     return found
+
+
+def mmproj_digest(source: Checkpoint, cache_dir: Path) -> bytes:
+    """Return the digest of a GGUF model's mmproj file, which is cached. It is empty without a usable one."""
+    with suppress(CheckpointError, OSError):
+        if (found := find_mmproj(source)) is not None:
+            found.files.close()
+            if found.path != source.files.paths[0]:
+                prints = str(found.path.resolve()), fingerprint([found.path]), "checksum"
+                return digest_of(cached_digest(cache_dir / "encoders", prints, partial(file_checksum, found.path)))
+    return b""
 
 
 def _ollamas_projector(model: Path) -> Path | None:

@@ -99,11 +99,13 @@ class VisionService:
         *,
         threads: int | None = None,
         gpus: GpuSource | None = None,
+        refusal: str = "",
     ) -> None:
         """Create the service without loading the encoder.
 
         ``fetch`` gets the encoder from a peer, for a node without the model's files. If the node has a disk KV cache
-        (``kept``), encoded images are cached on disk too. For the last three, see `VisionEncoder`.
+        (``kept``), encoded images are cached on disk too. A ``refusal`` is a reason to take no images at all. For
+        ``tokens_max``, ``threads`` and ``gpus``, see `VisionEncoder`.
         """
         self._source = source
         self._fetch = fetch
@@ -121,6 +123,9 @@ class VisionService:
             self.unsupported_reason = "" if self._mmproj or self._is_converted else unsupported_reason(source)
         except CheckpointError as error:
             self.unsupported_reason = str(error)
+        if refusal:
+            logger.warning("%s", refusal)
+            self.unsupported_reason = refusal
         if not self.unsupported_reason and model.native is None:
             self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
         self._encoder: VisionEncoder | None = None

@@ -96,7 +96,7 @@ def describe(source: ModelSource, loaded: LoadedModel | None = None, needs: Mode
         ref,
         hub_name=ref.hub_name or source.hub_name[:NAME_CHARS_MAX],
         manifest_bytes=len(source.manifest.encode()),
-        encoder_digest=source.encoder_digest or None,
+        encoder_digest=source.announced_encoder_digest,
     )
 
 

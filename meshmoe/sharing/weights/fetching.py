@@ -114,15 +114,10 @@ async def fetch_model(
 def _with_encoder_digest(model: ModelSource, digest: str | None) -> ModelSource:
     """Store the mesh's encoder digest, so that an encoder from a peer is checked against it, also after a restart.
 
-    A node with the model's own files keeps using the encoder in them.
+    A node with the model's own files keeps the encoder in them, and refuses images if that is another one.
     """
-    if model.store is None:
-        if model.encoder_digest and digest not in (None, model.encoder_digest):
-            logger.warning(
-                "the vision encoder in %s differs from that of the mesh, so nodes answer differently about images: "
-                "give all of them the same revision of the model",
-                model.source.origin,
-            )
+    model = replace(model, mesh_encoder_digest=digest or "")
+    if model.store is None or model.source.layout.gguf is not None:  # peers do not send a GGUF model's encoder
         return model
     place = model.source.directory / ENCODER
     if digest is not None:

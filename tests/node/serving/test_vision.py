@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import io
 import json
 import logging
@@ -47,6 +48,8 @@ from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.sharing.weights.fetching import fetch_model
 from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.engine.support import pool_of
+from tests.node.local.support import client_of
+from tests.node.support import open_test_mesh
 from tests.variants import slow_except
 from tests.vision_models import noise, seeing
 
@@ -356,6 +359,31 @@ def test_an_encoder_is_checked_against_the_digest_from_the_welcome(
         assert torch.equal(await rows(store, near=whole), right)
 
     trio.run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_gguf", [False, True])
+def test_a_node_with_another_encoder_than_the_meshs_takes_no_images(whole, retrained, tmp_path, is_gguf) -> None:
+    first, other = whole.directory, retrained.directory
+    if is_gguf:
+        first, other = (shutil.copytree(SMOLVLM.parent, tmp_path / name) for name in ("first", "other"))
+        (mmproj,) = other.glob("mmproj*")
+        content = bytearray(mmproj.read_bytes())
+        content[-100] ^= 1
+        mmproj.write_bytes(content)
+
+    async def main() -> list[str]:
+        async with open_test_mesh(tmp_path) as mesh:
+            nodes = [await mesh.add(name, path, 1.0) for name, path in {"a": first, "b": other, "c": first}.items()]
+            clients = [await client_of(node, mesh) for node in nodes]
+            url = f"data:image/png;base64,{base64.b64encode(_image()).decode()}"
+            message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}
+            body = {"model": "default", "messages": [message], "max_tokens": 1}
+            return [(await client.post("/v1/chat/completions", json=body)).text for client in clients]
+
+    answers = trio.run(main)
+    assert ["choices" in answer for answer in answers] == [True, False, True], answers
+    assert "vision encoder differs from the mesh's" in answers[1]
 
 
 def test_cached_rows_of_another_encoder_are_not_used(whole: Checkpoint, retrained: Checkpoint, tmp_path: Path) -> None:
