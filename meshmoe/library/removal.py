@@ -300,7 +300,8 @@ def _tidy(copy: Copy) -> None:
     if copy.pointer is not None:
         system.remove(copy.pointer)
     if not local.read_record(directory):
-        for name in (local.RECORD_FILE, local.WRITTEN_FILE, local.PULLED_FILE, ownership.FOUND_FILE, ORIGIN_FILE):
+        notes = local.PULLED_FILE, local.PUBLIC_FILE, ownership.FOUND_FILE, ORIGIN_FILE
+        for name in (local.RECORD_FILE, local.WRITTEN_FILE, *notes):
             system.remove(directory / name)
         unfinished = [path for path in directory.glob(".hub*") if _WORK_DIRECTORY.match(path.name)]
         for folder in (directory / USERS, directory / local.STAGING, *unfinished):

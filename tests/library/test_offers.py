@@ -11,16 +11,19 @@ import pytest
 import trio
 
 from meshmoe.core.errors import PeerError
-from meshmoe.library.offers import Offer
+from meshmoe.library.hub.visibility import is_public
+from meshmoe.library.offers import Offer, OfferedFile, OwnOffer
 from meshmoe.library.places import downloads
 from meshmoe.model.files import local
 from meshmoe.model.files.ollama import modelfile_beside
 from meshmoe.node.local.copying import FileRequest, ask_member
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.library.hub.hub_support import REPO, environment, open_hub
+from tests.library.hub.registry_support import open_registry
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
+from tests.sharing.weights.one_copy_support import until
 
 NO_HUB = {"HF_HUB_OFFLINE": "1", "MESHMOE_OLLAMA_REGISTRY": "off"}
 
@@ -82,14 +85,59 @@ async def test_a_download_is_copied_unless_it_has_been_edited(tiny, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("restriction", [{"private": True}, {"gated": "manual"}])
 @in_trio
-async def test_ollamas_model_arrives_with_its_modelfile_unless_its_bytes_are_wrong(tiny, tmp_path):
+async def test_a_private_or_gated_model_is_used_but_not_copied_until_it_is_shared(tiny, tmp_path, restriction):
+    with open_hub(tiny(seed=1)) as hub:
+        vars(hub).update(restriction)
+        assert (await pull(tmp_path / "one", REPO, **environment(hub, tmp_path / "target"), HF_TOKEN="hf_good"))[0] == 0
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, models_dir=models_of(tmp_path / "one"))
+        b = await mesh.add("b", tiny(), 1.0)
+        owner = await client_of(a, mesh)
+        client = await client_of(b, mesh)
+        await mesh.settle()
+        assert tokens_of(await complete(client, REPO))
+        for asked in (FileRequest(REPO), FileRequest(REPO, "a", "config.json", 0, 9)):
+            with pytest.raises(PeerError, match="its owner has not shared it"):
+                await ask_member(b.models.forwarding, "a", asked)
+        (await owner.post("/mesh/model", json={"name": REPO})).raise_for_status()
+        await until(lambda: len(a.models.mesh.models()) == 2 and a.status().serving.ready)
+        assert await ask_member(b.models.forwarding, "a", FileRequest(REPO, "a", "config.json", 0, 9))
+
+
+@pytest.mark.parametrize("restriction", [{}, {"private": True}, {"gated": "auto"}])
+def test_the_hub_is_asked_without_a_token_about_a_copy_in_its_cache(tmp_path, monkeypatch, restriction):
+    monkeypatch.setenv("HF_TOKEN", "hf_good")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    own = OwnOffer(Offer(f"{REPO}@c", [OfferedFile("a", 1, "0" * 64)]), {"a": tmp_path / "a"})
+    with open_hub(tmp_path) as hub:
+        vars(hub).update(restriction)
+        monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url)
+        assert (is_public(own), hub.keys) == (not restriction, [])
+    assert not is_public(own), "without an answer, it counts as private"
+
+
+@pytest.fixture
+def registry(monkeypatch):
+    with open_registry() as opened:
+        monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", opened.url)
+        yield opened
+
+
+@pytest.mark.slow
+@in_trio
+async def test_ollamas_model_arrives_with_its_modelfile_if_it_is_public_and_intact(tiny, tmp_path, registry):
     weights = weights_without_template(tmp_path)
     add_to_ollama(tmp_path / "ollama", "mine", model=weights, template=b"Q: {{ .Prompt }}", system=b"Be brief.")
     blob = tmp_path / "ollama/blobs" / f"sha256-{sha256(weights).hexdigest()}"
     blob.write_bytes(weights[:-1] + bytes([weights[-1] ^ 1]))
     async with open_test_mesh(tmp_path) as mesh:
         _, b, _ = await two_nodes(mesh, tiny, tmp_path, ollama_dirs=(tmp_path / "ollama",))
+        registry.publish("mine", model=b"other weights of the same name")
+        with pytest.raises(PeerError, match="not known to be public"):
+            await ask_member(b.models.forwarding, "a", FileRequest("ollama.com/mine"))
+        registry.publish("mine", model=weights)
         status, output = await pull(tmp_path / "two", "mine", b, **NO_HUB)
         assert (status != 0, "arrived damaged" in output) == (True, True), output
         assert not fetched_models(models_of(tmp_path / "two"))
@@ -110,6 +158,7 @@ async def test_an_embedder_in_a_members_hub_cache_survives_that_member(tiny, tmp
     (folder / "trees").mkdir()
     (folder / f"trees/{snapshot.name}.json").write_text(json.dumps({"files": {}}))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder.parent))
+    monkeypatch.setattr("meshmoe.library.hub.visibility._is_public_on_hub", lambda _: True)
     async with open_test_mesh(tmp_path) as mesh:
         a, b, client = await two_nodes(mesh, tiny, tmp_path, offers_hub_cache=True)
         request = {"model": "org/finder", "input": "the mesh"}
@@ -128,7 +177,7 @@ async def test_without_local_memory_a_download_is_private_but_can_be_shared(tiny
         a, b, _ = await two_nodes(mesh, tiny, tmp_path, local_memory_bytes=0)
         assert not await ask_member(b.models.forwarding, "a", FileRequest("Org/Private", "a", "config.json", 0, 9))
         assert not a.models.status()
-        assert "Org/Private" in await a.models.shareable()
+        assert "Org/Private" in [copy.name for copy in (await a.models.shareable()).copies]
 
 
 @pytest.mark.parametrize("name", ["../a", "a/b", "a\\b", ".origin", "C:a", "", "a\n"])

@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from meshmoe.core.errors import CheckpointError
@@ -25,6 +26,7 @@ from meshmoe.library.hub import remote
 from meshmoe.library.hub.client import RangeReader, translate_errors
 from meshmoe.library.hub.remote import SMALL_FILES, HubFile, HubModel, hiding_path, write_heads
 from meshmoe.library.hub.resuming import fetch_one, part_path
+from meshmoe.library.hub.visibility import note_visibility
 from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.files import local, ownership
 from meshmoe.model.files.names import HubName, parse_hub_name, stem_of
@@ -88,6 +90,10 @@ def fetch(
         if is_replacing:
             before_replacing()
         ownership.commit(directory, name, names, model.origin, stale)
+        note_visibility(directory, model.name, is_public=model.is_public)
+        for file in model.all_files:
+            require_space = partial(require_disk_space, model.name, directory, file.size_bytes)
+            model.stock.separate(directory / file.local, file.digest, require_space)
         for path in local.partial_files(directory):  # left by revisions that were never finished
             system.remove(path)
     return _open(model.path_in(directory))
@@ -116,7 +122,8 @@ def _not_in_stock(model: HubModel, missing: list[HubFile], work: Path, progress:
     """Take files from elsewhere on this machine. Returns those that must be downloaded."""
     rest = []
     for file in missing:
-        if model.stock.supply(work / file.local, file.size_bytes, file.digest):
+        require_space = partial(require_disk_space, model.name, work, file.size_bytes)
+        if model.stock.supply(work / file.local, file.size_bytes, file.digest, require_space):
             progress("reusing files on this machine", file.size_bytes, file.size_bytes)
         else:
             rest.append(file)

@@ -78,7 +78,7 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
     with translate_errors(wanted.repository):
         if wanted.is_in_library:
             found = look_up_in_registry(replace(wanted, revision=revision or wanted.revision))
-            return replace(found, requested=str(wanted), stock=stock or Stock())
+            return replace(found, requested=str(wanted), stock=stock or Stock(), is_public=True)
         info = _model_info(wanted.repository, revision or wanted.revision or None)
         files = {
             file.rfilename: HubFile(
@@ -94,7 +94,7 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
             found = _gguf_model(reader, files, wanted.tag)
         else:
             found = _safetensors_model(reader, files, directory, stock)
-        return replace(found, requested=str(wanted), stock=stock)
+        return replace(found, requested=str(wanted), stock=stock, is_public=not (info.private or info.gated))
 
 
 def _model_info(repository: str, revision: str | None) -> ModelInfo:

@@ -32,7 +32,7 @@ from meshmoe.model.files.ollama import (
 )
 
 _DEFAULT_URL = "https://registry.ollama.ai"
-_MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
+MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
 type _Digest = Annotated[str, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 
@@ -68,8 +68,7 @@ def look_up_in_registry(name: HubName) -> HubModel:
         ConfigError: The mirror's address is not a URL.
         httpx2.HTTPError: The registry cannot be reached.
     """
-    path = name.repository.removeprefix(f"{LIBRARY_HOST}/")
-    base = f"{_registry_url()}/v2/{path if '/' in path else f'library/{path}'}"
+    base = repository_url(name)
     shown = short_name_of(name)
     content = _get(f"{base}/manifests/{name.tag or 'latest'}", shown)
     commit = hashlib.sha256(content).hexdigest()[:COMMIT_CHARS]
@@ -84,6 +83,12 @@ def look_up_in_registry(name: HubName) -> HubModel:
         manifest = _decode(content, shown)
     _require_gguf(manifest, shown)
     return _model_of(name, commit, manifest, base)
+
+
+def repository_url(name: HubName) -> str:
+    """Return the URL below which the registry has a model's manifests and blobs. Raises `ConfigError`."""
+    path = name.repository.removeprefix(f"{LIBRARY_HOST}/")
+    return f"{_registry_url()}/v2/{path if '/' in path else f'library/{path}'}"
 
 
 def _registry_url() -> str:
@@ -101,7 +106,7 @@ def _registry_url() -> str:
 
 def _get(url: str, shown: str) -> bytes:
     """Download a manifest. Raises as `look_up_in_registry`."""
-    with get_session().stream("GET", url, headers={"Accept": _MANIFEST_TYPE}) as answer:
+    with get_session().stream("GET", url, headers={"Accept": MANIFEST_TYPE}) as answer:
         if answer.status_code == httpx2.codes.NOT_FOUND:
             raise UnknownModelError(
                 f"Ollama's library has no model {shown!r}: see its names and tags at https://ollama.com/library, or "

@@ -97,6 +97,7 @@ class HubModel:
         mtp: The multi-token prediction layer of a GGUF model, if that is a file of its own.
         stock: The files on this machine that may stand in for downloads.
         extras: The chat template, the parameters and the license that Ollama's registry keeps beside a GGUF model.
+        is_public: Whether the hub has confirmed that it is neither private nor gated.
     """
 
     name: str
@@ -109,6 +110,7 @@ class HubModel:
     mtp: HubFile | None = None
     stock: Stock = field(default_factory=Stock, compare=False)
     extras: tuple[HubFile, ...] = ()
+    is_public: bool = False
 
     @property
     def origin(self) -> str:

@@ -55,6 +55,9 @@ JOURNAL_FILE = ".commit"
 PULLED_FILE = ".pulled-as"
 """Holds the recommended model's short name with which a download was requested. Lists show that name."""
 
+PUBLIC_FILE = ".public"
+"""Holds the name of a download's repository, if that was neither private nor gated."""
+
 
 class _Index(msgspec.Struct):
     weight_map: dict[str, str]

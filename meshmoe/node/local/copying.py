@@ -1,12 +1,13 @@
 """Lets one member read the files of another's model, for ``meshmoe pull``. The requests travel as forwarded ones.
 
 A node offers only what it would also answer requests with, so ``--local-memory off`` keeps its files to itself.
+The files of a private or gated model stay here until its owner shares it with the mesh.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Annotated
 
 import msgspec
@@ -19,7 +20,7 @@ from meshmoe.core.nesting import parse_json
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among
 from meshmoe.library.offers import RANGE_BYTES_MAX, Offer, OwnOffer, offer_of
 from meshmoe.model.files.names import LIBRARY_HOST
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import CatalogEntry, Weights
 from meshmoe.node.local.forwarding import Forwarding, Output, Write
 from meshmoe.transport.messages import RequestHead, ResponseHead
 
@@ -80,27 +81,37 @@ class FileServer:
     """Answers the members' requests for this node's files."""
 
     def __init__(self) -> None:
-        self._offers: dict[str, OwnOffer] = {}
-        """The latest offer for each name. Only its files can be read."""
+        self._offers: dict[CatalogEntry, OwnOffer] = {}
+        """The latest offer of each model. Only its files can be read."""
+        self._public: set[CatalogEntry] = set()
 
-    async def serve(self, entries: Mapping[str, CatalogEntry], body: bytes, write: Write) -> None:
-        """Answer one `FileRequest`, given the models on this node's disk."""
+    async def serve(
+        self, entries: Mapping[str, CatalogEntry], shared: Container[Weights], body: bytes, write: Write
+    ) -> None:
+        """Answer one `FileRequest`, given the models on this node's disk, and those that the mesh shares."""
         status = 200
         try:
             asked = parse_json(body, FileRequest)
-            data = await trio.to_thread.run_sync(self._answer, entries, asked, abandon_on_cancel=True)
+            data = await trio.to_thread.run_sync(self._answer, entries, shared, asked, abandon_on_cancel=True)
         except (MeshmoeError, OSError, msgspec.MsgspecError) as error:
             status = 409
             data = str(error).encode(errors="replace")
         await write(Output(ResponseHead(status, []), data, more=False))
 
-    def _answer(self, entries: Mapping[str, CatalogEntry], asked: FileRequest) -> bytes:
+    def _answer(self, entries: Mapping[str, CatalogEntry], shared: Container[Weights], asked: FileRequest) -> bytes:
+        from meshmoe.library.hub.visibility import is_public  # imports the hub's client
+
         entry = next((entry for entry in entries.values() if _has_hub_name(entry, asked.name)), None)
         if entry is None:
             return b""
-        if not asked.file or entry.name not in self._offers:
-            self._offers[entry.name] = offer_of(entry.name, entry.path)
-        own = self._offers[entry.name]
+        if not asked.file or entry not in self._offers:
+            self._offers[entry] = offer_of(entry.name, entry.path)
+            self._public.discard(entry)
+        own = self._offers[entry]
+        if entry.weights not in shared and entry not in self._public:
+            if not is_public(own):
+                raise PeerError(f"{entry.name} is not known to be public, and its owner has not shared it")
+            self._public.add(entry)
         if not asked.file:
             return msgspec.json.encode(own.offer)
         if asked.file not in own.paths:

@@ -239,7 +239,9 @@ class ModelRegistry(ModelSelector):
                     await self.spreading.preload(entry)
             await write(Output(None, b"", more=False))
         elif head.path == FILES_PATH:
-            await self._files.serve(self._entries, body, write)
+            digests = {model.digest for model in self.mesh.models()}
+            shared = {weights for weights, digest in self._index().shared_weights.items() if digest in digests}
+            await self._files.serve(self._entries, shared, body, write)
         elif self.handler is not None:
             await self.handler(head, body, write)
 

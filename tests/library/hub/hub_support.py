@@ -46,6 +46,7 @@ class Hub:
         lists_sizes: Or its list tells names alone, as those of caches do.
         silent_s: Each of the next answers comes so late.
         pause_s: Every answer comes so late.
+        gated: What its description says about terms that users must accept.
         private: Who brings no good key is told that there is nothing; others are sent to another address of this host.
     """
 
@@ -68,6 +69,7 @@ class Hub:
     silent_s: list[float] = field(default_factory=list)
     pause_s: float = 0.0
     private: bool = False
+    gated: bool | str = False
     stalled: threading.Event = field(default_factory=threading.Event)
     released: threading.Event = field(default_factory=threading.Event)
     asked: list[tuple[str, str, str]] = field(default_factory=list)
@@ -152,7 +154,8 @@ def handler_of(hub: Hub) -> type[BaseHTTPRequestHandler]:
                     for name, file in files.items()
                     if file.is_file()
                 ]
-                self._send(200, json.dumps({"id": hub.name, "sha": COMMIT, "siblings": siblings}).encode(), body)
+                info = {"id": hub.name, "sha": COMMIT, "siblings": siblings, "private": hub.private, "gated": hub.gated}
+                self._send(200, json.dumps(info).encode(), body)
                 return
             file = hub.directory / (path.partition(f"/resolve/{COMMIT}/")[2] or path.rsplit("/", 1)[-1])
             if path.startswith("/signed/"):

@@ -146,14 +146,32 @@ def test_an_edited_download_survives_an_update_and_rm(user, release: str, edited
 
 
 @pytest.mark.slow
-def test_weights_that_another_name_or_program_has_are_stored_once(user) -> None:
+def test_weights_are_stored_once_for_all_names_but_not_linked_to_another_programs(user) -> None:
     one = user("gguf")
     one.ollama_pull()
     for name in one.names:
         one.pull(name=name)
-    assert len({path.stat().st_ino for path in (*one.root.rglob("*.gguf"), *one.root.glob("ollama/blobs/*"))}) == 1
+    assert len({path.stat().st_ino for path in one.root.rglob("*.gguf")}) == 1
+    assert {path.stat().st_nlink for path in one.root.glob("ollama/blobs/*")} == {1}
+    assert not one.hub.gets(GGUF)
     one.pull_to()
     assert next(one.root.glob(f"to-*/{GGUF}")).stat().st_nlink == 1, "the user may edit it"
+
+
+def test_a_pull_separates_an_earlier_releases_link_from_ollamas_file(user) -> None:
+    one = user("gguf")
+    one.ollama_pull()
+    one.pull(name=REPO)
+    (blob,) = one.root.glob("ollama/blobs/*")
+    ours = find_model(REPO) / GGUF
+    ours.unlink()
+    ours.hardlink_to(blob)
+    one.pull(name=f"{REPO}:Q4_K_M")
+    assert blob.stat().st_nlink == 2, "no further download is linked to it"
+    one.pull(name=REPO)
+    assert (blob.stat().st_nlink, ours.read_bytes()) == (1, blob.read_bytes())
+    assert one.run("rm", *one.names).exit_code == 0
+    assert not list(one.root.rglob("*.gguf"))
 
 
 def test_a_download_of_an_earlier_release_is_shared_and_stays_deletable(user) -> None:

@@ -227,14 +227,9 @@ def test_models_return_with_the_drive_of_storage(user: NewUser) -> None:
     assert not one.hub.asked
 
 
-def test_a_model_outlives_the_blob_that_it_was_taken_from(user: NewUser, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_outlives_the_blob_that_it_was_taken_from(user: NewUser) -> None:
     one = user("gguf")
     one.ollama_pull()
-
-    def other_drive(*_: object) -> None:
-        raise OSError(18, "Invalid cross-device link")
-
-    monkeypatch.setattr(Path, "hardlink_to", other_drive)
     joined()
     shutil.rmtree(one.root / "ollama")
     assert weights_of(joined()) == weights_of(one.hub.directory)
