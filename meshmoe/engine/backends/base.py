@@ -146,7 +146,6 @@ class Backend(ABC):
         self.direct: DirectCaller | None = None
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.routes = RouteTable()
-        self.cut: Route | None = None
         self.health = RouteHealth()
         self.tokens_max_before = 0
         self.pauses = 1

@@ -2,5 +2,4 @@
 
 - `times` is the record of what steps take, on a pipeline or on any other route.
 - `plan` decides from that how responses are divided into micro-batches, and prompts into chunks.
-- `cuts` decides where one node's layers end and the next one's begin, by the load.
 """

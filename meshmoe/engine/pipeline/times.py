@@ -1,6 +1,6 @@
 """The one record of what steps have taken on a route. It reads no clock itself.
 
-The scheduler adds each step once. Micro-batches, chunks, cuts, drafts, KV transfers and route planning all read the
+The scheduler adds each step once. Micro-batches, chunks, drafts, KV transfers and route planning all read the
 record, through two estimates that a stalled step does not move: a line of time against rows (`_fit`), and the median
 time per row of the latest chunks (`_median_row_s`).
 """
@@ -89,12 +89,11 @@ class RouteTimes:
 
     Attributes:
         predicted: The route's costs as the router expects them.
-        small_steps: How many decode steps, and chunks of at most one KV block, have been added.
     """
 
     def __init__(self, predicted: PipelineCosts | None = None) -> None:
         self.predicted = predicted or PipelineCosts(())
-        self.small_steps = 0
+        self._small_count = 0
         self._small: deque[StepTime] = deque(maxlen=_STEPS_KEPT)
         """A chunk of a few rows calls only some of the experts. So it shows what a larger micro-batch would take."""
         self._chunks: deque[StepTime] = deque(maxlen=_STEPS_KEPT)
@@ -105,38 +104,17 @@ class RouteTimes:
         """Record a step that has just ended."""
         if step.position is None or step.rows <= BLOCK_TOKENS:
             self._small.append(step)
-            self.small_steps += 1
+            self._small_count += 1
         if step.position is not None:
             overlaps_until_s = self._chunks[-1].ended_s if self._chunks else 0.0  # That time counts only once.
             self._chunks.append(step._replace(began_s=max(step.began_s, overlaps_until_s)))
             self._chunk_count += 1
 
-    def take_over(self, before: RouteTimes) -> None:
-        """Continue from another cut's chunks, if they say something about each node of this one.
-
-        Chunks are too few to replace this cut's older ones soon.
-        """
-        theirs = {stage.node: stage for stage in before.predicted.prefill if stage.time_s(1) > 0}
-        ours = {stage.node: stage for stage in self.predicted.prefill if stage.node is not None}
-        if not before._chunks or not ours.keys() <= theirs.keys():
-            return
-        self._chunks.clear()
-        for step in before._chunks:
-            factors = {node: stage.time_s(step.rows) / theirs[node].time_s(step.rows) for node, stage in ours.items()}
-            peers_s = step.peers_s and {node: factors.get(node, 0.0) * own_s for node, own_s in step.peers_s.items()}
-            self._chunks.append(step._replace(computed_s=factors.get(HOME, 1.0) * step.computed_s, peers_s=peers_s))
-        self._chunk_count += 1
-        # The next fit keeps these knees, unless the steps show others.
-        known = before._fits.get("prefill", _Fit()).lines
-        self._fits["prefill"] = _Fit(
-            {node: known[node]._replace(layers=stage.layers) for node, stage in ours.items() if node in known}
-        )
-
     @property
     def costs(self) -> PipelineCosts:
         """The costs of a route that uses peers: as measured, or else as predicted."""
         predicted = self.predicted
-        decode = self._lines("decode", predicted.decode, self.small_steps, self._decode_points)
+        decode = self._lines("decode", predicted.decode, self._small_count, self._decode_points)
         prefill = self._lines("prefill", predicted.prefill, self._chunk_count, self._prefill_points)
         return predicted._replace(decode=decode, prefill=prefill)
 
@@ -145,7 +123,7 @@ class RouteTimes:
 
         Until steps of two sizes show more, at most half of the time is taken to depend on the rows.
         """
-        (line,) = self._lines("whole", [Stage(HOME, 0.5, 0.5)], self.small_steps, self._whole_points)
+        (line,) = self._lines("whole", [Stage(HOME, 0.5, 0.5)], self._small_count, self._whole_points)
         return line.fixed_s, line.row_s
 
     @property

@@ -1,7 +1,7 @@
 """Decides where a request runs.
 
-To find out why one ran where it did, read `meshmoe.mesh.placement.router`, which finds the candidates, `choice`, which
-picks one, and `meshmoe.engine.pipeline.cuts`, which divides the layers of the usual route by the load.
+To find out why one ran where it did, read `meshmoe.mesh.placement.router`, which finds the candidates, and `choice`,
+which picks one.
 
 - `table` has the candidates, as route planning has found them.
 - `choice` picks one for a request. It does no I/O, and reads no clock.

@@ -4,9 +4,8 @@
 *current* route, and at most one *target* to which it will move.
 
 Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each overflow one.
-The usual route has no privilege, and its row has the cut that the load calls for (`meshmoe.engine.pipeline.cuts`).
-Among rows of equal capacity and condition, the best is that on which the request would end first
-(`meshmoe.routes.balance`).
+The usual route has no privilege. Among rows of equal capacity and condition, the best is that on which the request
+would end first (`meshmoe.routes.balance`).
 
 The destination is its current route, unless its KV cache is elsewhere, or it begins elsewhere: on the route for long
 prompts, or from a standby copy. The destination is then its target.
@@ -48,7 +47,6 @@ class Reason(Enum):
     USUAL = "it is the fastest route"
     SPARE = "it ends sooner there, by the load and the cached prefix"
     SPLIT = "separate copies serve these many requests faster than the group"
-    CUT = "this division of the layers suits concurrent responses"
     LONG_PROMPT = "a long prompt is faster there"
     UNFIT = "its length or its images rule out a faster route"
     FAILED = "a faster route has failed"
@@ -153,7 +151,6 @@ class Loads:
         lends_followers: Whether another request's long prompt is using this node's followers as stages.
         has_long_prompt: Whether a prompt is under way on the route for long prompts.
         planned: The work in each queue once the requests that are moving have arrived. By default, none is moving.
-        cut: The cut that replaces the usual route for now, if any.
     """
 
     queues: Mapping[Route, RouteLoad] = field(default_factory=dict)
@@ -162,7 +159,6 @@ class Loads:
     lends_followers: bool = False
     has_long_prompt: bool = False
     planned: Mapping[Route, RouteLoad] | None = None
-    cut: Route | None = None
 
     def bounds(self, route: Route) -> list[RouteLoad]:
         """Return the lesser and the greater of a queue's work now, and after the moves that are under way."""
@@ -264,8 +260,6 @@ def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoid
         return _Row(_capacity(pipelines, needs), condition, 0.0, is_spare, queue, pipelines, has_failed, cached_tokens)
 
     rows = {route: row(route, route) for route in offers or [table.usual]}
-    if loads.cut is not None and (cut := row(table.usual, loads.cut)).is_viable:
-        rows[table.usual] = cut
     viable = {route: offer for route, offer in offers.items() if rows[route].is_viable}
     if viable and len(offers) > 1:
         for route, (cost_s, cached) in _costs(_with_heads(viable, table, loads), table, needs, history, loads).items():
@@ -324,8 +318,6 @@ def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads
 
 def _reason(best: _Row, usual: _Row, loads: Loads) -> Reason:
     """Return why a request has its destination."""
-    if best is usual and best.pipelines == loads.cut:
-        return Reason.CUT
     if best is usual and best.pipelines == best.queue:
         return Reason.SPLIT if loads.is_split else Reason.USUAL
     if usual.has_failed:

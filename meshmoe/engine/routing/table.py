@@ -3,7 +3,6 @@
 - The *usual* route decodes a single request fastest.
 - *Spare* routes share no node with it or with each other, and take the further requests of a burst.
 - The *prefill* route is the fastest for a long prompt, as a rule a pipeline through all nodes that have its layers.
-- *Cuts* divide the layers of the usual route differently, and replace it while many responses decode.
 - *Overflow* routes have larger KV caches than the usual one, however slow they are. They take what fits on no other.
 
 If this node leads a group, the usual route computes with it. The followers are then candidates only while this node
@@ -34,7 +33,6 @@ class RouteTable:
         prefill_bypasses_group: Whether that route uses this node's followers as stages.
         prefill_decodes_slowly: Whether a response should leave that route at once, so that its KV cache must be copied
             while the prompt is still being prefilled.
-        cuts: The other cuts of the usual route, each with the time per token to copy the KV cache that it moves.
         costs: The predicted stages of each planned route that uses a peer.
         chunk_rows: If this node is a planned route, a function from a prompt's uncached tokens to its chunks' size.
         compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
@@ -54,7 +52,6 @@ class RouteTable:
     prefill: PrefillRoute | None = None
     prefill_bypasses_group: bool = False
     prefill_decodes_slowly: bool = True
-    cuts: Mapping[Route, float] = field(default_factory=dict)
     costs: Mapping[Route, PipelineCosts] = field(default_factory=dict)
     chunk_rows: Callable[[int], int] | None = None
     compute_bound: Collection[Route] = ()
@@ -84,4 +81,4 @@ class RouteTable:
 
     def __contains__(self, route: Route) -> bool:
         is_for_prompts = self.prefill is not None and route == self.prefill.pipelines
-        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.cuts, *self.overflow)
+        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.overflow)

@@ -20,7 +20,6 @@ from typing import NamedTuple
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
-from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
 from meshmoe.engine.pipeline.times import RouteTimes, assumed_costs
 from meshmoe.engine.routing.choice import AssignedRoute, Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
@@ -28,9 +27,6 @@ from meshmoe.engine.scheduler.request import Request
 from meshmoe.routes.balance import Balancer, RouteLoad
 
 _RECORDS_KEPT = 5
-
-_CUT_STEPS = 6
-"""The cut is reviewed after so many decode steps. A change costs least at the start of a KV block."""
 
 _IDLE = Loads()
 
@@ -78,8 +74,6 @@ class RouteQueues:
         self._requests = requests
         self._queues: dict[Route, RouteQueue] = {}
         """Those that have requests."""
-        self._cut_steps = 0
-        """`RouteTimes.small_steps` when the cut was last reviewed."""
         self._balancer = Balancer[Route](BLOCK_TOKENS)
         self._table = backend.routes
         self._avoided = Avoided()
@@ -137,7 +131,6 @@ class RouteQueues:
         self._take_news()
         self._review_split()
         self._route(request, None, self._loads())
-        self._is_due = self._is_due or bool(self._table.cuts)
 
     def reroute(self, request: Request) -> None:
         """Choose a request's route again by what is known about its KV cache."""
@@ -171,8 +164,6 @@ class RouteQueues:
         """Choose the routes again whose grounds have changed. This runs before every step, and is quick otherwise."""
         self._take_news()
         due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
-        if due or self._is_due or self._has_new_times():
-            self._review_cut()
         if self._is_due:
             self._is_due = False
             self._review_split()
@@ -222,8 +213,6 @@ class RouteQueues:
         if table is self._table and avoided == self._avoided:
             return
         backend = self._backend
-        if backend.cut is None and any(request.running for request in self._requests):
-            backend.cut = self._table.usual  # If that is only another cut now, they stay until a change repays itself.
         self._table = table
         self._avoided = avoided
         self._is_due = True
@@ -231,42 +220,7 @@ class RouteQueues:
         backend.times = {route: one for route, one in backend.times.items() if route in table or route in in_use}
         for route, times in backend.times.items():
             times.predicted = table.costs.get(route, times.predicted)
-        if backend.cut not in table.cuts:
-            backend.cut = None
         self._balancer.keep_only({**table.offers, **table.ungrouped})
-
-    def _has_new_times(self) -> bool:
-        """Return whether concurrent responses have shown enough of the stages' times for another look at the cut."""
-        if not self._table.cuts or len(self._requests) < 2:
-            return False
-        times = self.times(self._backend.cut or self._table.usual)
-        return not 0 <= times.small_steps - self._cut_steps < _CUT_STEPS
-
-    def _review_cut(self) -> None:
-        """Decide which cut of the usual route its requests take."""
-        table = self._table
-        if not table.cuts or table.usual not in table.costs:
-            return
-        present = self._backend.cut or table.usual
-        self._cut_steps = self.times(present).small_steps
-        cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
-        requests = [one for one in self._due_tokens if one.route.wanted.reason in (Reason.USUAL, Reason.CUT)]
-        if any(one.route.is_leaving for one in requests):
-            return  # The last change is still under way.
-        chosen = choose_cut(cuts, present, self.times(present).costs, list(map(self._work, requests)))
-        if chosen != present:
-            # Older times would send the requests back: test_a_cut_begins_with_the_latest_times.
-            self.times(chosen).take_over(self.times(present))
-            self._backend.cut = None if chosen == table.usual else chosen
-            self._is_due = True
-
-    def _work(self, request: Request) -> Work:
-        tokens = len(request.emitter.ids)
-        generated_tokens = tokens - request.stats.prompt_tokens
-        prompt_tokens = 0 if request.decoding else self.unsent_tokens(request)
-        # A response that has outlasted the usual length is expected to go on for as long again.
-        response_tokens = min(request.emitter.room, max(self._table.response_tokens, generated_tokens))
-        return Work(tokens - prompt_tokens, prompt_tokens, response_tokens - (not generated_tokens))
 
     def _review_split(self) -> None:
         """Decide whether the followers serve as copies. When they begin to, they share the group's requests."""
@@ -297,9 +251,7 @@ class RouteQueues:
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
         has_long_prompt = any(one.running and one.route.wanted.reason is Reason.LONG_PROMPT for one in self._due_tokens)
-        return Loads(
-            queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned(), self._backend.cut
-        )
+        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned())
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
         """Choose and assign a request's route. Without a choice from ``before``, ``loads`` must not count it."""

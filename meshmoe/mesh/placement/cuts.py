@@ -1,15 +1,16 @@
-"""Predicts the stages of a route, and finds the other *cuts* of a pipeline that balance concurrent responses.
+"""Predicts the stages of a route, and fixes a pipeline's *cut*: the layers at which one node hands over to the next.
 
-The usual route suits one response, or a prompt. With several responses, all stages work at once, and the home node also
-computes the output head. A cut that balances this gives layers to neighbors that hold them too, and to idle nodes.
-`meshmoe.engine.pipeline.cuts` chooses among the cuts by the load.
+A single response waits for all stages, so it hardly matters to it where the cut is. Prompts and concurrent responses go
+at the pace of the slowest stage, and they disagree about which that is, because only responses need the output head on
+the last stage. The cut is the one at which neither loses much. It does not follow the load, since each change would
+move the KV cache of the layers in between.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from itertools import groupby
+from itertools import groupby, product
 
 import numpy as np
 
@@ -19,11 +20,8 @@ from meshmoe.mesh.placement.cost.routing import balanced_routes
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 from meshmoe.routes.stages import HOME, PipelineCosts, Stage
 
-_BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, True), (2, 1.0, True))
-"""Cuts are balanced for steps of so many rows, of which this share needs the output head: none of a prompt's rows. The
-last two take all nodes to be alike, because the steps' own times may show that a slow probe was an accident."""
-
-_CUTS_MAX = 6
+_BURST_ROWS = 8
+"""The size of the micro-batches for which a cut is balanced."""
 
 _UNFIT_FACTOR = 100
 """Makes a layer so slow on a node that cannot compute it alone that no balanced route has it there."""
@@ -56,9 +54,8 @@ class StagePrices:
         read_s = self._is_moe * unshared[moe_layers] * mesh.expert_s[:, None]
         multiplied_s = mesh.prefill.byte_s[:, None] * np.where(self._is_moe, model.layer_bytes, model.trunk_bytes)
         self._row_s = np.minimum((1 - _SHARE_MIN) * layer_s, np.maximum(read_s, multiplied_s))
-        self._head_s = float(costs.head_s[home])
         # The head's rows are multiplied while its weights are read, so the first few add about half of their time.
-        self._head_row_s = min(self._head_s, float(model.head_bytes * mesh.prefill.byte_s[home])) / 2
+        self._head_row_s = np.minimum(costs.head_s, model.head_bytes * mesh.prefill.byte_s) / 2
 
     def pipeline_costs(self, route: Ints, chunk_rows_max: int) -> PipelineCosts:
         """Predict the stages of a route, given the node of each layer."""
@@ -66,8 +63,9 @@ class StagePrices:
         home = self._home
         row_s = self._by_node(route, self._row_s)
         fixed_s = self._by_node(route, self._layer_s) - row_s
-        fixed_s[home] += self._head_s - self._head_row_s
-        row_s[home] += self._head_row_s
+        last = route[-1]
+        fixed_s[last] += self._costs.head_s[last] - self._head_row_s[last]
+        row_s[last] += self._head_row_s[last]
         places = [home, *route.tolist(), home]
         attention_bytes = mesh.model.attention_bytes
         attention_tokens = mesh.model.prefill_bytes(0) / attention_bytes if attention_bytes else math.inf
@@ -115,52 +113,58 @@ class StagePrices:
                 stages.append(Stage(name, float(fixed_s[node]), float(row_s[node]), int((route == node).sum())))
         return tuple(stages)
 
-    def burst_cuts(
-        self, usual: Ints, present: Sequence[Ints], taken: Collection[int], begins: Sequence[int]
-    ) -> list[Ints]:
-        """Return the routes that balance concurrent responses, other than a pipeline's usual one.
+    def balanced_cuts(self, usual: Ints, taken: Collection[int], begins: Sequence[int]) -> list[Ints]:
+        """Return the cuts of a pipeline that balance a burst, a prompt, or a mixture. Idle nodes may get layers.
 
         Args:
-            usual: The node of each layer on the usual route.
-            present: The route in use, which is kept, and then the previous result, which is kept after the new ones.
+            usual: The node of each layer of the pipeline.
             taken: The nodes of the spare routes, which have their own work in a burst.
             begins: The layers at which a node may take over.
         """
         mesh = self._mesh
-        home = self._home
         costs = self._costs
         own_order = [node for node, _ in groupby(usual.tolist())]
-        if len(own_order) == 1 or costs.groups:
-            return []
         orders = [own_order] if len(own_order) == len(set(own_order)) else []
         orders.append([node for node in stage_order(costs) if node in own_order or node not in taken])
         is_whole = (costs.held | ~mesh.model.exists).all(axis=2) & (costs.paged == 0)
         is_fit = np.where(self._is_moe, is_whole[:, self._moe_layers], True) & ~mesh.lacks_kv[:, None]
         is_fit[list(taken)] = False
-        is_fit[usual, np.arange(len(usual))] = True
+        layers = np.arange(len(usual))
+        is_fit[usual, layers] = True
+        sent_s = _BURST_ROWS * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s
+        hop_s = np.where(np.isfinite(mesh.hop_s), sent_s, np.inf) * ~np.eye(len(sent_s), dtype=bool)
         found = list[Ints]()
-        for rows, head_share, are_alike in _BALANCED_STEPS:
-            layer_s = self._layer_s + (rows - 1) * self._row_s
-            if are_alike:
-                typical = home if home in usual else usual[0]  # The head's time is the home node's too.
-                layer_s = np.full_like(layer_s, layer_s[typical, usual == typical].mean())
-            head_s = np.zeros(len(layer_s))
-            head_s[home] = head_share * (self._head_s + (rows - 1) * self._head_row_s)
-            unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s) + head_s).sum()
+        burst, prompt = self._loads()
+        between = burst[0], burst[1] / 2
+        for (layer_s, head_s), order in product((burst, between, prompt), orders):
+            unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s).sum() + head_s.max())
             units_s = np.add.reduceat(np.where(is_fit, layer_s, unfit_s), begins, axis=1)
-            sent_s = rows * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s
-            hop_s = np.where(np.isfinite(mesh.hop_s), sent_s, np.inf) * ~np.eye(len(layer_s), dtype=bool)
-            for order in orders:
-                balanced = balanced_routes(home, hop_s, units_s, order, head_s)[-1]
-                found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
-        # A route without a peer has no stages to balance, and the engine has no pipeline's times for it.
-        pipelines = [route for route in (*present[:1], *found, *present[1:]) if (route != home).any()]
-        cuts = {
-            route.tobytes(): route
-            for route in pipelines
-            if (route != usual).any() and is_fit[route, np.arange(len(route))].all() and self._has_memory(route, usual)
-        }
-        return list(cuts.values())[:_CUTS_MAX]
+            last_s = head_s * (np.arange(len(head_s)) == order[-1])
+            balanced = balanced_routes(self._home, hop_s, units_s, order, last_s)[-1]
+            found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
+        return [cut for cut in found if is_fit[cut, layers].all() and self._has_memory(cut, usual)]
+
+    def best_cut(self, cuts: Sequence[Ints]) -> Ints:
+        """Return the first of the cuts whose greater loss, in a burst or in a prompt, is the least."""
+        periods_s = np.array([[self._period_s(cut, *load) for load in self._loads()] for cut in cuts])
+        losses = (periods_s / periods_s.min(axis=0)).max(axis=1)
+        return cuts[int(losses.round(6).argmin())]
+
+    def _loads(self) -> list[tuple[Floats, Floats]]:
+        """Return the times of the ``[nodes, layers]`` and of each node's output head, in a burst and in a prompt."""
+        further = _BURST_ROWS - 1
+        head_s = self._costs.head_s + further * self._head_row_s
+        chunk = self._prompt.sized()
+        chunk_s = np.where(self._is_moe, chunk.layer_s[self._home][:, self._moe_layers], chunk.trunk_s[:, None])
+        return [(self._layer_s + further * self._row_s, head_s), (chunk_s * _BURST_ROWS / chunk.rows, 0 * head_s)]
+
+    def _period_s(self, route: Ints, layer_s: Floats, head_s: Floats) -> float:
+        """Return the time of a route's slowest stage or link for `_BURST_ROWS` rows."""
+        mesh = self._mesh
+        stage_s = self._by_node(route, layer_s)
+        stage_s[route[-1]] += head_s[route[-1]]
+        sent_s = _BURST_ROWS * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s[route[:-1], route[1:]]
+        return float(max(stage_s.max(), sent_s.max()))
 
     def _has_memory(self, route: Ints, usual: Ints) -> bool:
         """Return whether the nodes that gain layers have the memory for their trunk and KV cache."""
@@ -169,11 +173,3 @@ class StagePrices:
             return True
         counts, usual_counts = (np.bincount(one, minlength=len(limits)) for one in (route, usual))
         return bool((counts <= np.maximum(limits, usual_counts)).all())
-
-    def copy_s(self, usual: Ints, cut: Ints) -> float:
-        """Return the time per token to copy the KV cache of the layers in which a cut differs from the usual route."""
-        mesh = self._mesh
-        moves = usual != cut
-        if not mesh.prefill.moves_kv[[self._home, *usual[moves], *cut[moves]]].all():
-            return math.inf
-        return float(mesh.model.kv_bytes / len(usual) * mesh.byte_s[usual[moves], cut[moves]].sum())

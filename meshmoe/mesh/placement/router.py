@@ -1,7 +1,7 @@
 """Chooses the routes of one node's requests. It does no I/O.
 
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
-(`meshmoe.routes.balance`). A pipeline also gets other cuts for bursts (`meshmoe.mesh.placement.cuts`).
+(`meshmoe.routes.balance`). A pipeline has one cut for all loads (`meshmoe.mesh.placement.cuts`).
 
 A group suits the decode steps of a few requests. So its leader also gets routes
 that bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
@@ -141,9 +141,7 @@ class Router:
         prefill_decodes_slowly: Whether that route is far slower than the usual one in decode steps.
         head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
-        cuts: The other cuts of the usual route, each with `StagePrices.copy_s`.
-        cut_in_use: The one of those that requests are on, if any. The caller sets it before an update.
-        costs: The stages of the cuts, and of all other routes that use a peer.
+        costs: The stages of all routes that use a peer.
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
@@ -166,8 +164,6 @@ class Router:
         self.head_s = 0.0
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
-        self.cuts: dict[tuple[NodeId, ...], float] = {}
-        self.cut_in_use: tuple[NodeId, ...] | None = None
         self.costs: dict[tuple[NodeId, ...], PipelineCosts] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
@@ -180,10 +176,10 @@ class Router:
         costs = self._layer_costs(mesh, held, published)
         layer_s = self._all_layers(costs.choices.layer_s[home], mesh.trunk_s)
         route = self._choose(mesh, costs, mesh.hop_s, layer_s, self.routes.decode)
-        decode = tuple(mesh.nodes[node] for node in route)
         # Routes are compared for a long prompt, however short the recent ones were.
         tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
         usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
+        route = self._balanced(mesh, usual, route)
         ungrouped = self._without_own_group(mesh, costs, route, tokens)
         prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
         self.prefill_bypasses_group = prefill is not None
@@ -193,9 +189,9 @@ class Router:
             # A prompt of medium length could not repay a change of routes, and would leave a node idle:
             # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
             if self._decodes_as_fast(mesh, usual, shared):
-                route = shared
-                decode = prefill.nodes
-                prefill = None
+                route = self._balanced(mesh, usual, shared)
+                prefill = None if (route == shared).all() else self._prefill(mesh, usual, usual, tokens, route)
+        decode = tuple(mesh.nodes[node] for node in route)
         for_prompts = decode if prefill is None else prefill.nodes
         self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
         self.overflow = self._overflow_routes(mesh, costs, layer_s, route)
@@ -263,8 +259,7 @@ class Router:
         self.ungrouped_speeds = ungrouped_speeds if len(ungrouped_speeds) > len(speeds) else {}
         for_prompt = ungrouped if ungrouped is not None and self.prefill_bypasses_group else usual
         prices = dict.fromkeys(self.ungrouped_speeds, ungrouped or usual) | {for_prompts: for_prompt}
-        self.cuts = self._cuts(mesh, usual, route)
-        prices |= dict.fromkeys([*speeds, *self.cuts], usual)
+        prices |= dict.fromkeys(speeds, usual)
         self.chunks = {nodes: self._chunks(mesh, own.prompt, nodes) for nodes, own in prices.items()}
         self.compute_bound = {
             nodes
@@ -292,15 +287,18 @@ class Router:
         home = mesh.nodes.index(self._node)
         return StagePrices(mesh, home, prices.layers, prices.layer_s, prices.prompt, self._layers)
 
-    def _cuts(self, mesh: MeshCosts, usual: _Prices, route: Ints) -> dict[tuple[NodeId, ...], float]:
-        """Return the cuts for bursts. The one that requests are on stays while it is possible, even if it was usual."""
-        prices = self._stage_prices(mesh, usual)
-        _, *spares = self.speeds
+    def _balanced(self, mesh: MeshCosts, prices: _Prices, route: Ints) -> Ints:
+        """Return the best cut of a route, among those on which a single response loses less than the margin."""
+        if len(set(route.tolist())) == 1 or prices.layers.groups:
+            return route
+        fastest = self._choose(mesh, prices.layers, mesh.hop_s, prices.layer_s, ())
+        fastest_s = self._token_s(mesh, prices, fastest)
+        spares = self._spare_routes(mesh, prices.layers, prices.layer_s, route)
         taken = {mesh.nodes.index(node) for nodes in spares for node in nodes}
-        former = filter(None, [self.cut_in_use or self.routes.decode, *self.cuts])
-        present = [self._places(mesh, nodes) for nodes in former if set(nodes) <= set(mesh.nodes)]
-        cuts = prices.burst_cuts(route, present, taken, self._begins)
-        return {tuple(mesh.nodes[node] for node in cut): prices.copy_s(route, cut) for cut in cuts}
+        stages = self._stage_prices(mesh, prices)
+        cuts = stages.balanced_cuts(route, taken, self._begins)
+        allowed = [cut for cut in cuts if not SETTINGS.is_faster(fastest_s, self._token_s(mesh, prices, cut))]
+        return stages.best_cut([*allowed, route])
 
     def _speeds(
         self, mesh: MeshCosts, prices: _Prices, usual: Ints, tokens: int

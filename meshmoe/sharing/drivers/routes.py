@@ -94,7 +94,6 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
-        note_cut(self._backend.cut, self._peers.node, self.router)
         routes = await self.budget.run(self.router.update, mesh, held, groups)
         self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         is_alone = not groups and set(routes.decode) == {self._peers.node}
@@ -226,10 +225,9 @@ class PipelineRoutes:
         self.expected_s = routes.token_s + nodes * self._overhead_s
 
     def _single_tokens_s(self) -> list[float]:
-        """Return the times of the latest decode steps of one row on the usual route, whichever its cut was."""
-        table = self._backend.routes
-        records = (self._backend.times.get(route) for route in (table.usual, *table.cuts))
-        return [step_s for times in filter(None, records) for step_s in times.single_tokens_s(self._measured_since_s)]
+        """Return the times of the latest decode steps of one row on the usual route."""
+        times = self._backend.times.get(self._backend.routes.usual)
+        return [] if times is None else times.single_tokens_s(self._measured_since_s)
 
     def _pipelines(self, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
         return pipelines_of(self._peers.node, route)
@@ -245,17 +243,11 @@ def pipelines_of(home: NodeId, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
     return tuple(pipelines)
 
 
-def note_cut(cut: Route | None, home: NodeId, router: Router) -> None:
-    """Have a router keep the cut that the engine has chosen. Withdrawing it would move every request's KV cache."""
-    router.cut_in_use = next((nodes for nodes in router.cuts if pipelines_of(home, nodes) == cut), None)
-
-
 def with_steps(table: RouteTable, home: NodeId, router: Router) -> RouteTable:
     """Return a table with what the scheduler needs to size the steps on a router's routes."""
     at_home = router.chunks.get((home,) * len(router.routes.decode))
     return replace(
         table,
-        cuts={pipelines_of(home, nodes): copy_s for nodes, copy_s in router.cuts.items()},
         costs={pipelines_of(home, nodes): costs for nodes, costs in router.costs.items()},
         chunk_rows=None if at_home is None else at_home.rows,
         compute_bound={pipelines_of(home, nodes) for nodes in router.compute_bound},

@@ -1,4 +1,4 @@
-"""The plan of a pipeline's steps, its measurements and its cut, as pure functions."""
+"""The plan of a pipeline's steps and its measurements, as pure functions."""
 
 import math
 from collections import deque
@@ -8,10 +8,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
 from meshmoe.engine.pipeline.plan import chunk_plan, chunk_work, decode_plan, efficient_rows, rows_within
 from meshmoe.engine.pipeline.times import RouteTimes, StepTime
-from meshmoe.routes.stages import HOME, PipelineCosts, Stage
+from meshmoe.routes.stages import PipelineCosts, Stage
 
 
 def costs_of(*times_s, **fields):
@@ -171,93 +170,6 @@ def test_route_planning_sees_only_single_tokens_since_its_last_change():
     assert times.single_tokens_s(4.0) == [0.5]
 
 
-def cut_at(layers, copy_s=1e-5):
-    """Twelve layers on two equal nodes. The output head takes as long as six."""
-    counts = {"peer": layers, HOME: 12 - layers}
-    heads_s = {"peer": 0.0, HOME: 0.008}
-    decode = tuple(Stage(node, 6e-4 * count + heads_s[node], 7e-4 * count, count) for node, count in counts.items())
-    prefill = tuple(Stage(node, 0.014 * count, 3.5e-4 * count, count) for node, count in counts.items())
-    return Cut(PipelineCosts(decode, prefill), copy_s)
-
-
-@pytest.mark.parametrize(
-    "present, work, copy_s, chosen",
-    [
-        (6, [Work(0, 4, 48)] * 4, 1e-5, 7),
-        (7, [Work(0, 2048, 0)], 1e-5, 6),
-        (6, [Work(0, 4, 256)], 1e-5, 6),
-        (7, [Work(0, 4, 256)], 1e-5, 7),
-        (6, [Work(20_000, 0, 256)] * 4, 1e-4, 6),  # Copying would take longer than the cut saves.
-        (6, [Work(64, 0, 256)] * 4, math.inf, 6),
-        (6, [Work(0, 4, 256)] * 4, math.inf, 7),
-        (7, [], 1e-5, 7),
-        (7, [Work(512, 1536, 0)], 1e-5, 7),  # The pipeline would run empty for the change.
-        (7, [Work(512, 8000, 0)], 1e-5, 6),
-    ],
-)
-def test_the_cut_changes_only_for_work_that_repays_it(present, work, copy_s, chosen):
-    cuts = {6: cut_at(6, 0.0), 7: cut_at(7, copy_s)}
-    assert choose_cut(cuts, present, cuts[present].costs, work) == chosen
-
-
-@given(st.floats(0.3, 3), st.sampled_from([5, 6, 7]))
-@example(2.0, 5)
-def test_a_cut_begins_with_the_latest_times(slower, present):
-    cuts = {layers: cut_at(layers) for layers in (5, 6, 7)}
-    work = [Work(0, 8000, 0)]
-    times = RouteTimes(cuts[present].costs)
-    peer, home = cuts[present].costs.prefill
-    for _ in range(8):
-        add_chunk(times, 256, {"peer": slower * peer.time_s(256)}, home.time_s(256))
-    chosen = choose_cut(cuts, present, times.costs, work)
-    predicted = cuts[chosen].costs
-    later = RouteTimes(predicted)
-    add_chunk(later, 256, {"peer": 9.0})
-    later.take_over(times)
-    carried = later.costs
-    assert carried.prefill[0].time_s(256) == pytest.approx(slower * predicted.prefill[0].time_s(256))
-    assert choose_cut(cuts, chosen, carried, work) == chosen
-
-
-def test_a_cut_keeps_its_own_times_if_the_previous_one_has_not_measured_its_nodes():
-    two = costs_of(STAGE, STAGE)
-    three = costs_of(STAGE, STAGE, STAGE)
-    measured = RouteTimes(two)
-    add_chunk(measured, 256, {"n0": 1.0, "n1": 1.0})
-    times = RouteTimes(three)
-    add_chunk(times, 256, {"n0": 1.0, "n1": 1.0, "n2": 8.0})
-    times.take_over(measured)
-    times.take_over(RouteTimes(three))
-    assert times.costs.prefill[2].time_s(256) == pytest.approx(8.0)
-
-
-def test_a_cut_takes_over_the_fixed_part_that_earlier_chunks_have_shown():
-    costs = costs_of(STAGE)
-    before = RouteTimes(costs)
-    for rows in [64, 512] * 12 + [256] * 24:
-        add_chunk(before, rows, {"n0": 1 + 0.004 * rows})
-        assert before.costs.prefill
-    times = RouteTimes(costs)
-    times.take_over(before)
-    assert times.costs.prefill[0].fixed_s == pytest.approx(1.0, rel=0.15)
-
-
-def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
-    cuts = {6: cut_at(6, 0.0), 7: cut_at(7)}
-    peer, home = cuts[6].costs.decode
-    measured = cuts[6].costs._replace(decode=(peer.scaled(1.8), home))
-    assert choose_cut(cuts, 6, measured, [Work(0, 4, 256)] * 4) == 6
-
-
-@given(st.floats(0.3, 3), st.sampled_from([6, 7]))
-@example(1.8, 7)
-def test_noise_in_the_measured_times_changes_no_cut_for_a_single_response(factor, present):
-    cuts = {6: cut_at(6, 0.0), 7: cut_at(7)}
-    peer, home = cuts[present].costs.decode
-    measured = cuts[present].costs._replace(decode=(peer.scaled(factor), home))
-    assert choose_cut(cuts, present, measured, [Work(0, 4, 256)]) == present
-
-
 @given(st.lists(st.sampled_from([(0.0, 0.0), (0.01, 0.0), (0.0, 0.004), STAGE]), min_size=1, max_size=3))
 @example([(0.0, 0.0), STAGE])
 def test_a_node_without_a_predicted_time_breaks_no_plan(times_s):
@@ -266,6 +178,3 @@ def test_a_node_without_a_predicted_time_breaks_no_plan(times_s):
     assert 0 < rows_within(costs, 0.1, 0) < math.inf
     assert decode_plan(costs, 4).size >= 1
     assert sum(chunk_plan(costs, 1000, 256)) == 1000
-    present = ("present",)
-    cuts = {present: Cut(costs, 0.0), ("other",): Cut(costs_of(STAGE), 0.0)}
-    assert choose_cut(cuts, present, costs_of(*[STAGE] * len(times_s)), [Work(100, 100, 0)]) in cuts

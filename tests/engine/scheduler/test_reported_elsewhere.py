@@ -178,7 +178,7 @@ def test_the_progress_of_chunks_in_flight_waits_for_a_client_that_has_stopped_re
         use_only_a_pipeline(engine)
         backend = engine.backend
         route = backend.routes.usual
-        backend.routes = replace(backend.routes, cuts={}, costs={route: in_chunks_of(16, route)})
+        backend.routes = replace(backend.routes, costs={route: in_chunks_of(16, route)})
         sampling = SamplingParams(max_tokens=4, ignore_eos=True)
         async with engine.generate(GenerationRequest(prompt_ids=prompt, sampling=sampling, progress=True)) as events:
             await trio.sleep(10)

@@ -344,13 +344,6 @@ def test_a_slowed_node_gives_away_no_layer_whose_experts_it_would_still_compute(
     assert routes.prefill is None
 
 
-@pytest.mark.parametrize("factor", [0.4, 2.9])
-def test_the_even_cut_is_offered_although_a_node_seems_slow(factor):
-    router = Router("a", range(8))
-    assert router.update(slowed_pair(factor), OVERLAPPING, []).decode != tuple("aaaabbbb")
-    assert tuple("aaaabbbb") in router.cuts
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_outlives_the_only_node_that_stores_it(seed):

@@ -137,20 +137,16 @@ def test_no_other_node_would_have_answered_a_refused_request(members):
 
 
 def test_a_peers_route_serves_only_the_requests_that_need_it_and_ends_when_the_peer_gives_it_up():
-    mesh = RoutedMesh(OVERLAPPING)
+    mesh = RoutedMesh([Member(WHOLE, 800), Member(WHOLE, 800)])
+    mesh.choose_routes()
+    mesh.views["b"].load = Load(0, 0, longest_route=LongestRoute(6368, (("a", 4), ("b", 4))))
     mesh.choose_routes()
     caches = mesh.caches["a"]
-    usual = caches.routes.usual
-    assert (caches.tokens_max, mesh.caches["b"].tokens_max) == (6368, 9568)
+    assert caches.tokens_max == 6368
+    assert choose(caches.routes, Needs(caches, 3000, 1), History(), Loads(), Avoided()).destination.pipelines == ()
     mesh.publish()
     mesh.choose_routes()
-    assert caches.tokens_max == 9568
-    assert choose(caches.routes, Needs(caches, 6000, 1), History(), Loads(), Avoided()).destination.pipelines == usual
-    mesh.members["b"] = mesh.members["b"]._replace(layers=WHOLE)
-    for _ in range(2):
-        mesh.choose_routes()
-        mesh.publish()
-    assert caches.tokens_max == mesh.caches["b"].tokens_max < 9568
+    assert caches.tokens_max == 3168
 
 
 @pytest.mark.parametrize("stages", [(), (("a", 4), ("b", 5)), (("a", 4), ("gone", 4)), (("a", 4), ("c", 4))])

@@ -16,7 +16,7 @@ def slow(*families):
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
     prefill = vars(node.worker.engine.backend).get("fixed_routes", {}).get("prefill")  # from `run_prefill_route`
-    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, cuts={}, costs={}, overflow=(), prefill=prefill)
+    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, costs={}, overflow=(), prefill=prefill)
 
 
 def in_chunks_of(rows, route):

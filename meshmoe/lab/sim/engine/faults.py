@@ -238,12 +238,10 @@ class Faults:
         backend = node.engine.backend
         offers = self._draw_offers(node, places)
         is_described = bool(route) and self._rng.random() < 0.5
-        cuts = {_route(node.node, self._draw_places(node))} - {route, ()} if is_described else set()
         backend.routes = replace(
             backend.routes,
             usual=route,
-            cuts={cut: self._rng.choice((0.0, 0.0, math.inf)) for cut in cuts},
-            costs={one: self._draw_costs(node, one) for one in (route, *cuts) if one and is_described},
+            costs={route: self._draw_costs(node, route)} if is_described else {},
             chunk_rows=(lambda _: GPU_ROWS_MAX) if self._rng.random() < 0.1 else None,
             compute_bound={route} if self._rng.random() < 0.5 else (),
             offers=offers,

@@ -1,7 +1,7 @@
-"""Puts a pipeline's spare memory where its cuts may move.
+"""Puts a pipeline's spare memory where its cuts should be.
 
 One request does not care where a pipeline is cut, so the search for layer ranges leaves spare memory anywhere. With
-concurrent requests, the slowest stage sets the pace, and a cut can move only across layers that both neighbors hold.
+concurrent requests, the slowest stage sets the pace, and a cut can only be at layers that both neighbors hold.
 Each node's range should therefore be centered on the stage that it has when the load is balanced.
 """
 
@@ -66,9 +66,8 @@ def _sums(values: Mask | Ints | Floats) -> Floats:
 def _balanced(mesh: MeshCosts, nodes: list[int], allowed: Mask) -> tuple[float, Ints]:
     """Return the least time of the slowest stage, and the cuts, given the ``[nodes, begin, end]`` allowed ranges."""
     layer_s = mesh.trunk_s[nodes, None] + mesh.expert_s[nodes, None] * mesh.model.layer_reads
-    # A node computes the output head for its own requests.
-    head_s = (mesh.share * mesh.head_s)[nodes, None, None]
-    stage_s = np.where(allowed, _sums(layer_s) + head_s, np.inf)
+    stage_s = np.where(allowed, _sums(layer_s), np.inf)
+    stage_s[-1] += mesh.head_s[nodes[-1]]
     if mesh.layer_limits is not None:
         stage_s[_sums(np.ones_like(layer_s)) > mesh.layer_limits[nodes, None, None]] = np.inf
     slowest_s = np.where(np.arange(stage_s.shape[1]) == 0, 0.0, np.inf)
