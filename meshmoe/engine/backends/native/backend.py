@@ -32,6 +32,7 @@ from meshmoe.engine.backends.native.bidirectional import causal_until, run_on_cp
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
 from meshmoe.engine.backends.native.group import Leader, SharedPass
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.offload.missing import MissingExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import (
     BLOCK_TOKENS,
@@ -319,6 +320,7 @@ class NativeBatch(Batch):
         self._model = engine.model
         self.workspace = WorkspaceTable(threads=engine.threads.address, stop=job.stop)
         self.peers.workspace = addressof(self.workspace)
+        self._missing = MissingExperts(engine, self.peers, self.workspace)
         self._memory = engine.blocks.memory
         self._lacked = False
         """Whether any layer computed here in this forward pass needed experts from a peer."""
@@ -509,10 +511,8 @@ class NativeBatch(Batch):
 
     def _complete(self, at: int) -> int:
         """Finish a layer that needs experts from peers. Returns the index of the next layer."""
-        direct = self._engine.direct
         self._lacked = True
-        if direct is None or not direct.experts(self.peers, self._model.moe[at], partial(self._own_experts, at)):
-            self._ask_experts(at)
+        self.computed_s += self._missing.compute(at, self._chosen_view[self._model.moe[at]])
         self._check_memory()
         residents = self._engine.residents
         try:
@@ -521,39 +521,6 @@ class NativeBatch(Batch):
         except GpuError as error:
             self._engine.recover(error)
         return int(locked_library().meshmoe_next_layer(byref(residents.model), byref(self.workspace), at))
-
-    def _own_experts(self, at: int) -> None:
-        began = perf_counter()
-        if library().meshmoe_experts(byref(self._engine.residents.model), byref(self.workspace), at) < 0:
-            raise MemoryError
-        self.computed_s += perf_counter() - began
-
-    def _ask_experts(self, at: int) -> None:
-        """Fill in the outputs of all of a layer's selected experts, local and remote, with failover."""
-        moe = self._model.moe[at]
-        rows = len(self._rows)
-        chosen = self._chosen()[moe]
-        away = (chosen >= 0) & (self._engine.residents.addresses[moe][chosen] == 0)
-        if not away.any():  # the experts became resident during a failed call to a peer
-            self._own_experts(at)
-            return
-        # Replies are ordered by expert and then by row.
-        places = np.argwhere(away)
-        places = places[np.argsort(chosen[away], kind="stable")]
-        wanted: dict[int, list[int]] = {}
-        for row, place in places.tolist():
-            wanted.setdefault(int(chosen[row, place]), []).append(row)
-        width = self._model.expert_hidden
-        hidden = torch.from_numpy(self._floats("normed", rows, width)).to(self._model.dtype, copy=True)
-        call = self.peers.ask(moe, hidden, wanted)
-        try:
-            self._own_experts(at)
-        except BaseException:
-            call.abandon()
-            raise
-        found = torch.cat([*self.peers.outputs(call).values()]).float().numpy()
-        outputs = self._floats("outputs", rows * self._model.top_k, width)
-        outputs[places[:, 0] * self._model.top_k + places[:, 1]] = found
 
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
         self._between()[rows] = hidden.float().numpy()

@@ -3,13 +3,8 @@
  * Python prepares each sequence once per page of 32 positions, with its block table and RoPE tables. Until that page is
  * full, this code computes the sequence's steps and forwards them to the next node. */
 #pragma once
-#include "relay/relay.h"
+#include "relay/experts.h"
 
-static int serve_on_processor(const void *of, Workspace *b, int at, const Expert *const *experts, const int32_t *starts,
-                              int count, const int32_t *from, const float *x, float *y) {
-    (void)at;
-    return meshmoe_serve(of, b, experts, starts, count, from, x, y);
-}
 /* Set the function that runs layers, and its first argument `of`. If `run` is null, all calls are refused. */
 void meshmoe_relay_compute(Relay *r, const Model *model, void *run, const void *of, ThreadPool *threads) {
     r->model = model;
@@ -286,98 +281,6 @@ static int run_steps(Relay *r) {
         free(s->message);
     }
     return count > 0;
-}
-
-/* -- single experts ------------------------------------------------------------------------------------------------ */
-
-static int layer_with_experts(const Model *m, int moe) {
-    int at = 0;
-    while (at < m->layer_count && m->layers[at].moe != moe) {
-        at++;
-    }
-    return at < m->layer_count && moe >= 0 ? at : -1;
-}
-
-/* Compute the experts that a message asks for, and reply. Returns 0 if the message is malformed. */
-static int serve_experts(Relay *r, const RelayMessage *message) {
-    const Model *m = r->model;
-    const ExpertsHead *h = (const ExpertsHead *)(const void *)message->data;
-    const int at = layer_with_experts(m, h->layer);
-    const int32_t *numbers = (const int32_t *)(const void *)(h + 1);
-    if (h->version != r->version || strcmp(message->sender, h->home)) {
-        refuse(r, (const RelayHead *)(const void *)h);
-        return 1;
-    }
-    if (at < 0 || h->rows < 1 || h->rows > RELAY_ROWS || h->experts < 1 || h->experts > h->pairs ||
-        h->pairs > h->rows * m->top_k) {
-        return 0;
-    }
-    const int32_t *starts = numbers + h->experts;
-    const int32_t *from = starts + h->experts + 1;
-    const uint8_t *rows = (const uint8_t *)(from + h->pairs);
-    const Layer *l = m->layers + at;
-    const int n = expert_hidden(m, l);
-    const int64_t row_bytes = (int64_t)n * (int64_t)float_bytes(m->dtype);
-    if (message->size != rows - message->data + h->rows * row_bytes || starts[0] || starts[h->experts] != h->pairs) {
-        return 0;
-    }
-    const Expert *experts[RELAY_ROWS * CHOSEN_MAX];
-    int here = r->serve && meshmoe_fit(&r->b, m, h->rows, 0);
-    for (int i = 0; i < h->experts; i++) {
-        if (numbers[i] < 0 || numbers[i] >= l->expert_count || starts[i + 1] <= starts[i] || starts[i + 1] > h->pairs) {
-            return 0;
-        }
-        experts[i] = l->experts[numbers[i]];
-        here = here && experts[i];
-    }
-    for (int i = 0; i < h->pairs; i++) {
-        if (from[i] < 0 || from[i] >= h->rows) {
-            return 0;
-        }
-    }
-    const int64_t began = now_ns();
-    for (int i = 0; i < h->rows && here; i++) {
-        float *x = r->b.normed + i * padded(n);
-        take_numbers(m->dtype, rows + i * row_bytes, n, x);
-        memset(x + n, 0, 4 * (size_t)(padded(n) - n));
-    }
-    const int64_t size = (int64_t)sizeof(RelayHead) + 8 + h->pairs * row_bytes;
-    uint8_t *made = here ? malloc((size_t)size) : 0;
-    if (!made || !r->serve(r->run_of, &r->b, at, experts, starts, h->experts, from, r->b.normed, r->b.outputs)) {
-        free(made);
-        refuse(r, (const RelayHead *)(const void *)h);
-        return 1;
-    }
-    RelayHead head = {RELAY_MAGIC, RELAY_DONE, r->version, h->call, h->pairs, 0, 0, 0, {0}};
-    uint8_t *next = made + sizeof head + 8;
-    for (int i = 0; i < h->pairs; i++, next += row_bytes) {
-        put_numbers(m->dtype, next, r->b.outputs + i * padded(n), n);
-    }
-    const int64_t took = now_ns() - began;
-    memcpy(made, &head, sizeof head);
-    memcpy(made + sizeof head, &took, 8);
-    r->computed_ns += took;
-    r->pairs += h->pairs;
-    relay_send(r, message->sender, made, size); /* if this is lost, the home node retries */
-    free(made);
-    return 1;
-}
-/* Serve the next queued message if it is an expert call. Returns whether it was. */
-static int run_experts(Relay *r) {
-    pthread_mutex_lock(&r->lock);
-    RelayMessage *m = r->arrived.first;
-    m = m && asks_for(m) == RELAY_EXPERTS ? take_first(&r->arrived) : 0;
-    r->steps_waiting = r->arrived.count;
-    pthread_mutex_unlock(&r->lock);
-    if (m && !serve_experts(r, m)) { /* malformed: Python reports the sender */
-        pthread_mutex_lock(&r->lock);
-        append(&r->answers, m);
-        r->answers_waiting = r->answers.count;
-        pthread_mutex_unlock(&r->lock);
-        return 1;
-    }
-    free(m);
-    return m != 0;
 }
 
 /* -- entry points -------------------------------------------------------------------------------------------------- */

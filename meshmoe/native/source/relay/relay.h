@@ -1,5 +1,5 @@
 /* The relay, which handles the per-token calls between nodes without Python. This file has its messages, queues and
- * sockets. ask.h makes calls, and compute.h serves them.
+ * sockets. ask.h makes calls for layers, compute.h serves them, and experts.h does both for single experts.
  *
  * There are two kinds of call: a layer range of a decode step (pipeline parallelism), and individual experts of one
  * layer (expert parallelism). Anything unusual, such as an unknown sequence, a missing expert or another version, is
