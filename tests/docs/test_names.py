@@ -19,7 +19,7 @@ from meshmoe.cli.settings.schema import checked_value, option_for, options_by_ke
 from tests.docs.command_checks import ROOT, leaf_of
 from tests.docs.pages import PAGES, inline_code, is_placeholder, manual
 
-OTHER_PROGRAMS_FLAGS = {"--network", "--user", "--torch-backend", "--tensor-split"}
+OTHER_PROGRAMS_FLAGS = {"--network", "--user", "--torch-backend", "--with", "--tensor-split"}
 """Those of Podman, uv and llama.cpp."""
 
 
