@@ -1,4 +1,4 @@
-"""Asks Windows how much of an NVIDIA GPU's memory this process can still use.
+"""Asks Windows how much of an NVIDIA GPU's memory this process can still use, also from within WSL2.
 
 Windows gives every process the illusion of a whole GPU. CUDA's figure of free memory can therefore include what other
 programs use, and an allocation beyond the real memory succeeds. The system then pages VRAM to RAM, without any error,

@@ -60,6 +60,10 @@ _FORKED_ONLY = 0x40
 """The flag PF_FORKNOEXEC, which marks a process that has forked but not called exec."""
 
 
+def _is_wsl() -> bool:
+    return "microsoft" in os.uname().release.lower()
+
+
 class Linux(Posix):
     """Linux, including WSL2."""
 
@@ -72,6 +76,9 @@ class Linux(Posix):
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
+        if _is_wsl():  # Windows manages the GPU's memory there, and mounts these libraries
+            self.nvml_library = "libnvidia-ml.so.1"
+            self.vram_budget_library = "libdxcore.so"
 
     def sync_files(self, paths: Sequence[Path]) -> None:
         # Every fsync flushes the drive. syncfs does so once, but also waits for what other programs have written.
@@ -239,7 +246,7 @@ class Linux(Posix):
         return True
 
     def firewall_advice(self, ports: range) -> str | None:
-        if "microsoft" not in os.uname().release.lower():
+        if not _is_wsl():
             return None
         return (
             "WSL2 needs no setup to join a mesh. To start one here, run meshmoe on Windows itself; or "

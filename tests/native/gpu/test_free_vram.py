@@ -1,10 +1,12 @@
 """Free VRAM on Windows. One C library plays CUDA, NVML and the graphics kernel of a machine with two GPUs."""
 
 import ctypes
+import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -136,3 +138,14 @@ def test_other_systems_ask_only_cuda(windows, monkeypatch):
     monkeypatch.setattr(system, "nvml_library", None)
     monkeypatch.setattr(system, "vram_budget_library", None)
     assert free_gib() == [11, 11]
+
+
+@pytest.mark.skipif(system.name != "Linux", reason="WSL2 is Linux")
+@pytest.mark.parametrize(("release", "free"), [("6.6.87.2-microsoft-standard-WSL2", [7, 5]), ("6.12.0", [11, 11])])
+def test_wsl2_asks_windows_too(release, free, windows, monkeypatch):
+    windows(missing=("nvml.dll", "gdi32.dll"))
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=release))
+    linux = type(system)()
+    monkeypatch.setattr(system, "nvml_library", linux.nvml_library)
+    monkeypatch.setattr(system, "vram_budget_library", linux.vram_budget_library)
+    assert free_gib() == free
