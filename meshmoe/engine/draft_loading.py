@@ -127,11 +127,21 @@ def draft_warning(backend: Backend, model: LoadedModel) -> str:
     """Return why a draft source is turned off or slow at present, or nothing."""
     if isinstance(backend.mtp, AssistantDrafts) and backend.mtp.model.layers_read & ~local_layers(backend.pipelines):
         return "the Gemma assistant is off, because the KV cache that it reads is on another node"
-    if isinstance(backend.mtp, AssistantDrafts) and backend.mtp.device.problem:
-        return f"the Gemma assistant is off: {backend.mtp.device.problem}"
-    if isinstance(backend.mtp, MtpDrafts) and backend.mtp.device.problem:
-        return f"the CPU computes the MTP layer: {backend.mtp.device.problem}"
-    return "; ".join(filter(None, (model.draft_warning, backend.draft_warning)))
+    return "; ".join(filter(None, (_device_warning(backend), model.draft_warning, backend.draft_warning)))
+
+
+def _device_warning(backend: Backend) -> str:
+    """Return why the drafters of a model on a GPU do not run there, or nothing."""
+    mtp = backend.mtp
+    if isinstance(mtp, MtpDrafts | AssistantDrafts):
+        if problem := mtp.device.problem:
+            what = "the CPU computes the MTP layer" if isinstance(mtp, MtpDrafts) else "the Gemma assistant is off"
+            return f"{what}: {problem}; free VRAM or lower --context, and run `meshmoe restart`"
+        if (gpu := mtp.device.gpu) is not None and gpu.failure and backend.gpu is not None:
+            return f"drafts are skipped, because {gpu.failure}: close other programs that use the GPU"
+    if backend.draft_model is not None and backend.gpu is not None:
+        return "the CPU computes the draft model, although a GPU serves: compare the speed without --draft-model"
+    return ""
 
 
 def has_memory_for_mtp(model: LoadedModel) -> bool:

@@ -56,7 +56,7 @@ from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.validation import check_call, check_request
 from meshmoe.native.exchange import Exchange
-from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu import GpuError, opening_warning
 from meshmoe.native.library import ThreadPool
 from meshmoe.routes.balance import RouteLoad
 from meshmoe.tasks import open_service_nursery
@@ -514,7 +514,7 @@ def _open_backend(
     threads: ThreadPool,
 ) -> Backend:
     kv_bytes = limits.kv_cache_bytes
-    warnings = list[str]()
+    warnings = [model.gpu_warning, *map(opening_warning, model.gpus)]
 
     def check(shares: Sequence[GpuShare]) -> None:
         assert model.native is not None
@@ -533,6 +533,7 @@ def _open_backend(
         assert model.native is not None
         try:
             residents, gpu_kv_bytes = on_gpus(model.native, pool, model.gpus, gpu_needs(model, limits), check)
+            warnings += residents.rejections
             most_bytes = limits.kv_cache_bytes_max
             backend = NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp, most_bytes)
             return with_warnings(backend)
@@ -544,7 +545,8 @@ def _open_backend(
     if kv_bytes is None:
         kv_bytes = limits.kv_cache_bytes_max or default_kv_cache_bytes(model, limits.active_max, pool)
     if model.modules is not None:
-        return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
+        modules = model.modules
+        return with_warnings(TransformersBackend(modules, model.config, model.layers, pool, remote, kv_bytes, threads))
     assert model.native is not None
     experts = ResidentExperts(model.native, pool)
     return with_warnings(NativeBackend(experts, remote, kv_bytes, threads, limits.drafts, model.mtp))

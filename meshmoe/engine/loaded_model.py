@@ -99,6 +99,7 @@ class LoadedModel:
         modules: The model for the transformers backend; None if the native backend runs it.
         gpus: The GPUs to compute on; empty for the CPU alone.
         gpu_wanted: Whether an engine that cannot use the GPUs fails instead of falling back to the CPU.
+        gpu_warning: Why it has no ``gpus`` although the machine has a GPU; otherwise empty.
         rounded: The format to which unquantized experts are quantized on loading, if any.
         files: Where packed experts are stored and memory-mapped from. With None they stay in RAM, so a pool's capacity
             must not exceed it.
@@ -141,6 +142,7 @@ class LoadedModel:
     draft_model: DraftWeights | None = None
     draft_name: str = ""
     draft_warning: str = ""
+    gpu_warning: str = ""
 
     @property
     def shape(self) -> ModelShape:
@@ -299,7 +301,7 @@ def load_model(
         GpuError: A GPU was required and none can be used.
     """
     dtype = dtype or source.dtype
-    gpus, gpu_wanted = _gpus(device)
+    gpus, gpu_wanted, gpu_warning = _gpus(device)
     rounded = _EXPERT_KINDS[weights]
     sizes = packed_expert_bytes(source, dtype, rounded)
     is_unified = any(gpu.integrated for gpu in gpus)
@@ -337,7 +339,8 @@ def load_model(
     if gpus and (native is None or native.gpu_unsupported):
         only_native = "GPUs compute only the model families of the native backend"
         reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
-        gpus = _without_gpus(GpuError(reason), insists=gpu_wanted)
+        gpus = ()
+        gpu_warning = _cpu_warning(GpuError(reason), insists=gpu_wanted)
     drafter = None
     draft_warning = ""
     try:
@@ -367,6 +370,7 @@ def load_model(
         modules=modules,
         gpus=gpus,
         gpu_wanted=gpu_wanted,
+        gpu_warning=gpu_warning,
         rounded=rounded,
         files=place,
         mtp=drafter if isinstance(drafter, MtpModel) else None,
@@ -532,28 +536,32 @@ def usable_gpus(device: str) -> Sequence[Device]:
         return ()
 
 
-def _gpus(device: Device | list[Device] | torch.device | str | None) -> tuple[tuple[Device, ...], bool]:
-    """Return the GPUs to compute on, and whether the user requires them."""
+def _gpus(device: Device | list[Device] | torch.device | str | None) -> tuple[tuple[Device, ...], bool, str]:
+    """Return the GPUs to compute on, whether the user requires them, and `LoadedModel.gpu_warning`."""
     if device is None or str(device) == "cpu":
-        return (), False
+        return (), False, ""
     insists = device != "auto"
     try:
         if isinstance(device, str | torch.device):
             gpus = _open_gpus(device)
         else:
             gpus = device if isinstance(device, list) else [device]
-        return tuple(gpus), insists
+        return tuple(gpus), insists, ""
     except GpuError as error:
-        return _without_gpus(error, insists=insists), False
+        return (), False, _cpu_warning(error, insists=insists)
 
 
-def _without_gpus(error: GpuError, *, insists: bool) -> tuple[Device, ...]:
-    """Log why the CPU computes alone, and return no GPUs. Raises `GpuError` if the user ``insists`` on one."""
+def _cpu_warning(error: GpuError, *, insists: bool) -> str:
+    """Log and return why the CPU computes beside a GPU. Raises `GpuError` if the user ``insists`` on one."""
     if insists:
         raise GpuError(f"no GPU can be used: {error}; omit --device, or use --device cpu") from error
-    if not error.no_gpu:
-        _log.warning("%s: this node computes with its processor (CPU) instead", error)
-    return ()
+    if error.no_gpu:
+        return ""
+    warning = f"{error}: this node computes with its processor (CPU) instead"
+    if error.needs_restart:
+        warning += f"; {error.restart_advice}"
+    _log.warning("%s", warning)
+    return warning
 
 
 def packed_expert_bytes(

@@ -74,6 +74,11 @@ OUT_OF_MEMORY = 2
 """The driver's error codes for a machine without a GPU, and for an allocation that does not fit."""
 
 
+_TIMED_OUT = 702
+_FATAL_ERRORS = (214, 220, 700, _TIMED_OUT, 709, 710, *range(714, 720), 999)
+"""The errors after which CUDA refuses all further work until the process has been started again."""
+
+
 class GpuError(MeshmoeError):
     """A GPU cannot be used, or has failed.
 
@@ -98,6 +103,20 @@ class GpuError(MeshmoeError):
     def out_of_memory(self) -> bool:
         """Whether the GPU ran out of memory and is otherwise intact."""
         return self.code == OUT_OF_MEMORY
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether this process cannot use the GPU again."""
+        return self.code in _FATAL_ERRORS
+
+    @property
+    def restart_advice(self) -> str:
+        """What brings back a GPU that the node has given up because of this error."""
+        if self.out_of_memory:
+            return "its memory ran out, so close other programs that use it, and run `meshmoe restart`"
+        if self.code == _TIMED_OUT:
+            return "the display's watchdog has reset it, so lower --context, and run `meshmoe restart`"
+        return "run `meshmoe restart` to use the GPU again"
 
 
 class NoCompilerError(GpuError):
@@ -154,6 +173,11 @@ class Device(Protocol):
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """Copy within GPU memory, after the kernels launched so far. Raises `GpuError`."""
+
+
+def opening_warning(device: Device) -> str:
+    """Return why the GPUs or the API that would have been preferred could not be opened beside this one, if so."""
+    return str(getattr(device, "opening_warning", ""))
 
 
 class GpuUse(NamedTuple):

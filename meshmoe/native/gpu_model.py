@@ -34,6 +34,7 @@ float32, and truncates. The self-test checks sums that need all 24 bits.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import (
@@ -52,7 +53,7 @@ from ctypes import (
 from weakref import finalize
 
 from meshmoe.core.resources import cores
-from meshmoe.native.gpu import Device, GpuError, NoCompilerError
+from meshmoe.native.gpu import Device, DriverTable, GpuError, NoCompilerError
 from meshmoe.native.gpu_sources import (
     GENERAL,
     KERNEL_COUNT,
@@ -119,6 +120,7 @@ class GpuModel:
     Attributes:
         address: The address of the C library's ``Gpu``.
         in_use: What uploads may still read. It is kept alive until the GPU memory is freed.
+        missing_kernels: Why kernels that only save time could not be compiled; empty as a rule.
     """
 
     def __init__(
@@ -148,6 +150,9 @@ class GpuModel:
         self._model = model
         self._kernels = (c_void_p * KERNEL_COUNT)()
         self._formats = set[int]()
+        self.missing_kernels = ""
+        self._is_closed = False
+        self._closing = threading.Lock()
         error = c_int()
         layers = layers or range(model.layer_count)
         self._blocks = dict[bool, BlocksTable]()
@@ -198,6 +203,12 @@ class GpuModel:
         """A view of the C library's measurements, which is void after `close`."""
         return OffloadMeasures.from_address(locked_library().meshmoe_gpu_measures(self.address))
 
+    @property
+    def lacks_graphs(self) -> bool:
+        """Whether the driver has no graphs, or the library has given them up after an error. Safe on any thread."""
+        with self._closing:  # the C struct ``Gpu`` begins with its own copy of the driver's table
+            return not self._is_closed and not DriverTable.from_address(self.address).capture
+
     def limit_guests(self, size_bytes: int) -> None:
         """Let `guest_bytes` grow so far. With more, the uploads of a long pass run further ahead of its kernels."""
         locked_library().meshmoe_gpu_limit_guests(self.address, size_bytes)
@@ -209,6 +220,8 @@ class GpuModel:
 
     def close(self) -> None:
         """Free the GPU memory now instead of when this object is collected."""
+        with self._closing:
+            self._is_closed = True
         self._free()
 
     def part_bytes(self, part: int) -> int:
@@ -348,9 +361,10 @@ class GpuModel:
         try:
             for number, kernel in enumerate(self._device.kernels(module.names, module.source), module.at):
                 self._kernels[number] = kernel
-        except NoCompilerError:
+        except NoCompilerError as error:
             if module.at != MIXED_AT:  # without those, each format takes a launch of its own
                 raise
+            self.missing_kernels = str(error)
 
 
 def _free(address: int, *_used: object) -> None:

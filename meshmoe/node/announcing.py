@@ -15,6 +15,8 @@ from meshmoe.mesh.gossip.deletions import deletions_to_publish
 from meshmoe.mesh.gossip.values import (
     DISK_PROBLEM_CHARS_MAX,
     ROUTED_NODES_MAX,
+    SLOW_PATH_BYTES_MAX,
+    SLOW_PATHS_MAX,
     ApiAccess,
     Hardware,
     Link,
@@ -123,8 +125,32 @@ def announce(
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
         longest_route=None if worker.routes is None else worker.routes.longest_route(),
         model_bytes=_blurred_size(worker.serving.account),
+        slow_paths=_announced_slow_paths(network, worker),
     )
     network.gossip.publish(load, *_link_news(network))
+
+
+def shared_slow_paths(network: Network, worker: Worker) -> list[str]:
+    """Name the slower paths that this node takes for the shared model, each with what to do."""
+    backend = worker.engine.backend
+    paths = backend.slow_paths()
+    if worker.relay_links is not None:
+        paths += worker.relay_links.slow_paths()
+    elif backend.relay_warning and network.peers.serving():
+        paths.append(backend.relay_warning)
+    return list(dict.fromkeys(paths))
+
+
+def _announced_slow_paths(network: Network, worker: Worker) -> tuple[str, ...]:
+    paths = [text for text in (worker.engine.backend.gpu_warning, *shared_slow_paths(network, worker)) if text]
+    return tuple(map(_shortened, paths[:SLOW_PATHS_MAX]))
+
+
+def _shortened(text: str) -> str:
+    encoded = text.encode(errors="replace")
+    if len(encoded) <= SLOW_PATH_BYTES_MAX:
+        return encoded.decode()
+    return encoded[: SLOW_PATH_BYTES_MAX - 3].decode(errors="ignore") + "..."
 
 
 def _blurred_size(account: MemoryAccount) -> int:

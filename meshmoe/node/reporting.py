@@ -236,6 +236,7 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             paged_bytes=excess_bytes if excess_bytes > _PAGED_SHARE_MIN * peer.capacity_bytes else 0,
             cpu_taken_percent=load.cpu_taken_percent,
             disk_problem=load.disk_problem,
+            slow_paths=list(load.slow_paths),
             memory_offer=load.offer,
             gpu_served_share=None if load.gpu_served_percent is None else load.gpu_served_percent / 100,
         )
@@ -322,7 +323,6 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
         kv_cache=None if worker.kv is None else worker.kv.status(),
         memory=worker.memory.status(),
         groups=worker.groups.status(),
-        gpu_warning=worker.engine.backend.gpu_warning,
         gpu=None
         if gpu is None
         else GpuStatus(

@@ -64,6 +64,11 @@ class ServedModel:
         self._generations: dict[trio.CancelScope, trio.Event] = {}
 
     @property
+    def is_loaded(self) -> bool:
+        """Whether it has not been closed."""
+        return self._parts is not None
+
+    @property
     def engine(self) -> Engine:
         """Computes it."""
         return self._loaded()[0]

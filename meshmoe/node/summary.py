@@ -6,9 +6,12 @@ import time
 
 from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.mesh.table.events import SharedModel
+from meshmoe.node.announcing import shared_slow_paths
 from meshmoe.node.attachment import Host
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.switch.waiting import add_turn_needs
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import rss_bytes
@@ -63,5 +66,29 @@ def status_of(node: Host, problem: MeshmoeError | None, word: str) -> NodeStatus
     node.usage.shared_models.fill_in(status.serving)
     status.usage_since_s = node.usage.since_s
     status.chats = sum(node.usage.count_chats().values())
+    _add_slow_paths(status, node)
     status.slowdowns = find_slowdowns(status)
     return status
+
+
+def _add_slow_paths(status: NodeStatus, node: Host) -> None:
+    """Fill in ``gpu_warning`` and this node's ``slow_paths``, for all models that it has loaded."""
+    gpu_warnings = list[str]()
+    paths = list[str]()
+    shared = node.shared
+    if shared.worker is not None and shared.network is not None:
+        gpu_warnings.append(shared.worker.engine.backend.gpu_warning)
+        paths += shared_slow_paths(shared.network, shared.worker)
+    for name, model in node.models.loaded_by_name().items():
+        if isinstance(model, ServedModel):
+            if model.is_loaded:
+                backend = model.engine.backend
+                gpu_warnings.append(backend.gpu_warning)
+                own = [*backend.slow_paths(), draft_warning(backend, model.engine.model)]
+                paths += [f"{name}: {text}" for text in own if text]
+        elif model.gpu_warning:
+            gpu_warnings.append(f"{name}: {model.gpu_warning}")
+    status.gpu_warning = "; ".join(dict.fromkeys(filter(None, gpu_warnings)))
+    for peer in status.peers:
+        if peer.is_self:
+            peer.slow_paths = paths

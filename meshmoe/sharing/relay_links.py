@@ -11,7 +11,9 @@ from functools import partial
 
 import trio
 
-from meshmoe.core.ids import NodeId
+from meshmoe.core.ids import NodeId, in_words
+from meshmoe.core.process.installer import install_advice
+from meshmoe.core.system import system
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.relay import Relay, RelayAnswer
 from meshmoe.engine.engine import Engine
@@ -27,16 +29,23 @@ LOOK_S = 1.0
 PAUSE_S = 0.05
 """Pause between two checks for changes. While a node loads, thousands of experts arrive one after another."""
 
+_UNREACHED_S = 10.0
+"""A connection that is missing for so long is reported."""
+
 logger = logging.getLogger(__name__)
 
 
 class RelayLinks:
     """Keeps the relay's connections and its list of admitted peers up to date. Use it only on the trio thread."""
 
-    def __init__(self, network: Network, transport: ThreadedTransport, relay: Relay, engine: Engine) -> None:
+    def __init__(
+        self, network: Network, transport: ThreadedTransport, relay: Relay, engine: Engine, direct: DirectCalls
+    ) -> None:
         self._network = network
         self._transport = transport
         self._relay = relay
+        self._direct = direct
+        self._missing_since_s: dict[NodeId, float] = {}
         self._compute = engine.compute
         assert isinstance(engine.backend, NativeBackend)
         self._backend = engine.backend
@@ -68,6 +77,19 @@ class RelayLinks:
             if self._keyring is not None:
                 self._keyring.forget_listener(self._key_changed)
 
+    def slow_paths(self) -> list[str]:
+        """Name the peers whose decode steps go through Python although they have a relay, and say what to do."""
+        found = []
+        now_s = trio.current_time()
+        if missing := sorted(peer for peer, since_s in self._missing_since_s.items() if now_s > since_s + _UNREACHED_S):
+            text = f"the C relay has no connection to {in_words(missing)}, so decode steps there go through Python"
+            found.append(f"{text}: run `meshmoe doctor` to check the ports")
+        serving = self._network.peers.serving()
+        if refusing := self._direct.refusing(serving.keys()):
+            text = f"relayed decode steps on {in_words(refusing)} keep being refused or late, so they go through Python"
+            found.append(f"{text}: look at `meshmoe status` there, and raise --capacity if experts are missing")
+        return found
+
     def _key_changed(self, _: NodeId) -> None:
         self._admit()
 
@@ -84,7 +106,9 @@ class RelayLinks:
                 self._sockets[peer] = opened
                 if not self._relay.follow(peer, opened.socket):
                     self._drop(peer)
-        return wanted == self._sockets.keys()
+        now_s = trio.current_time()
+        self._missing_since_s = {peer: self._missing_since_s.get(peer, now_s) for peer in wanted - self._sockets.keys()}
+        return not self._missing_since_s
 
     def _drop(self, peer: NodeId) -> None:
         self._relay.follow(peer, None)
@@ -109,6 +133,7 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
     if transport is None or not isinstance(backend, NativeBackend) or network.basis is None:
         return None
     if os.environ.get("MESHMOE_RELAY") == "off":  # to measure what the relay gains
+        backend.relay_warning = "MESHMOE_RELAY=off makes decode steps between nodes go through Python: unset it"
         return None
     job_loop = engine.compute.job_loop
     calls = network.calls
@@ -117,6 +142,9 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
         relay = Relay(network.peers.node, network.basis.digest, job_loop)
     except OSError as error:
         logger.info("the C relay is unavailable, so decode steps go through Python: %s", error)
+        advice = "run the node in WSL2" if system.name == "Windows" else install_advice("pyzmq", again=True)
+        text = "decode steps between nodes go through Python, because the C relay cannot use this build of pyzmq"
+        backend.relay_warning = f"{text}: to avoid that, {advice}"
         return None
 
     def answered(answer: RelayAnswer) -> None:
@@ -129,6 +157,7 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
     relay.blame = blame
     relay.attach(backend)
     backend.relay = relay
-    backend.direct = DirectCalls(relay, client, messenger, calls, network.peers)
+    direct = DirectCalls(relay, client, messenger, calls, network.peers)
+    backend.direct = direct
     job_loop.tell(partial(setattr, job_loop, "beside"), relay)
-    return RelayLinks(network, transport, relay, engine)
+    return RelayLinks(network, transport, relay, engine, direct)

@@ -76,6 +76,8 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         cpu_taken_percent: The share of its compute threads for which other programs have left no core in the last
             10 s, in steps of 25.
         disk_problem: Why its disk keeps it from holding experts, and what to do; empty as a rule.
+        slow_paths: The slower paths that it takes, each with what to do. Another node reports the first four of the
+            shared model, beginning with its ``gpu_warning``.
         memory_offer: The memory that it would have for another model; None if it does not report that.
         slowdown: How many times as long as usual it takes to compute now; 1 as a rule.
         first_token_s_without, tokens_per_s_without: The speeds of `PlacementStatus` without this node. None for the
@@ -134,6 +136,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     paged_bytes: int = 0
     cpu_taken_percent: int = 0
     disk_problem: str = ""
+    slow_paths: list[str] = []
     memory_offer: MemoryOffer | None = None
     slowdown: float = 1.0
     first_token_s_without: float | None = None
@@ -541,7 +544,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         waits: Waits for other nodes that have lasted a second or more, the longest first.
         gpu: None on a node without a GPU.
         model_warning: Why the node serves a replacement for the model that the user chose; empty if it does not.
-        gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
+        gpu_warning: Why a GPU is unused, slower, untested or lost, for any loaded model; empty if none is.
         encoders: What computes the embedding, reranking and vision encoders that this node has used, by model name.
         local_models: The models that single nodes run beside the mesh's, this node's first.
         shared_models: The models that the mesh shares, the default one first.

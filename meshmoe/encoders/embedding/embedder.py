@@ -144,6 +144,12 @@ class Embedder:
         return backend_name(network is None or network.is_native, "" if network is None else network.gpu_name)
 
     @property
+    def gpu_warning(self) -> str:
+        """Why it has given up its GPU; empty as a rule."""
+        network = self._network
+        return "" if network is None else network.gpu_warning
+
+    @property
     def vram_bytes(self) -> int:
         """The memory that its weights take on a GPU now."""
         network = self._network

@@ -104,6 +104,11 @@ class Network:
                 layer.register_forward_pre_hook(lambda *_: before_layer())
 
     @property
+    def gpu_warning(self) -> str:
+        """Why it has given up its GPU; empty as a rule."""
+        return "" if self._native is None else self._native[1].gpu_warning
+
+    @property
     def gpu_name(self) -> str:
         """The GPU that computed the latest batch; empty for the CPU."""
         return "" if self._native is None else self._native[1].gpu_name

@@ -114,7 +114,8 @@ class Backend(ABC):
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
-        gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
+        gpu_warning: Why a GPU is unused, slower or untested; empty if none is. The compute thread adds failures.
+        relay_warning: Why it has no ``relay`` although it is shared, and what to do; otherwise empty.
         times: What steps have taken on each route that is planned or in use.
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
@@ -150,6 +151,7 @@ class Backend(ABC):
         self.tokens_max_before = 0
         self.pauses = 1
         self.gpu_warning = ""
+        self.relay_warning = ""
         self.times: dict[Route, RouteTimes] = {}
         self.on_wait: list[Callable[[], None]] = []
 
@@ -164,6 +166,10 @@ class Backend(ABC):
         self.routes = replace(self.routes, usual=() if peers is None else tuple(peers.pipelines))
         if isinstance(peers, SharesRoutes):
             peers.share_routes(self)
+
+    def slow_paths(self) -> list[str]:
+        """Name the slower paths that passes take at present, each with what to do. Safe on any thread."""
+        return []
 
     @property
     def tokens_max(self) -> int:

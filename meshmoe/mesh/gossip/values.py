@@ -170,6 +170,10 @@ class RoutedWork(msgspec.Struct, frozen=True, array_like=True):
 
 
 ROUTE_STAGES_MAX = 32
+SLOW_PATHS_MAX = 4
+SLOW_PATH_BYTES_MAX = 300
+
+type SlowPath = Annotated[str, Meta(max_length=SLOW_PATH_BYTES_MAX)]
 
 
 class LongestRoute(msgspec.Struct, frozen=True, array_like=True):
@@ -214,6 +218,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """A peer uses it for the requests that its own routes cannot hold. None if the owner is its only node."""
     model_bytes: ByteCount = 0
     """The shared model's memory on it, with the used KV cache rounded down to a power of two. Only for display."""
+    slow_paths: Annotated[tuple[SlowPath, ...], Meta(max_length=SLOW_PATHS_MAX)] = ()
+    """Why its GPU is unused, and the slower paths that it takes. Only for display."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -64,6 +64,8 @@ class EncoderStack:
         self._unopened = gpus
         self._gpu: EncoderGpu | None = None
         self._gpu_name = ""
+        self.gpu_warning = ""
+        """Why it has given up its GPU; empty as a rule."""
         self._workspace = WorkspaceTable()
         self._lock = threading.Lock()
         self._idle_timer: threading.Timer | None = None
@@ -141,6 +143,8 @@ class EncoderStack:
                 self._gpu.unload()
             else:
                 _log.warning("%s: this encoder computes on the CPU instead", error)
+                advice = f": {error.restart_advice}" if error.code else ""
+                self.gpu_warning = f"the CPU computes this encoder ({error}){advice}"
                 self._close_gpu()
         return begin
 

@@ -148,7 +148,10 @@ class VulkanGpu:
         allocation_bytes_max: The size limit of one allocation, which is 2 or 4 GiB on many drivers.
         variant: The kernels that it runs.
         matrix_shapes: The cooperative matrices that it uses, unless the self-test has turned them off in ``driver``.
+        opening_warning: See `meshmoe.native.gpu.opening_warning`.
     """
+
+    opening_warning = ""
 
     def __init__(self, adapter: Adapter) -> None:
         """Open a GPU. Raises `GpuError` if it lacks something or its driver fails, and `ConfigError`."""
@@ -314,4 +317,6 @@ def instead_of_cuda(error: GpuError) -> list[VulkanGpu]:
         raise
     if not error.no_gpu:
         _log.warning("%s; this node tries Vulkan instead, whose self-test NVIDIA's driver may fail", error)
+        for gpu in gpus:
+            gpu.opening_warning = f"CUDA cannot be used, so this node has tried Vulkan instead: {error}"
     return gpus

@@ -260,6 +260,11 @@ class ModelRegistry(ModelSelector):
         found = await trio.to_thread.run_sync(Catalog(None, [bundled_model_dir()]).scan)
         return [_status_of(self.host.settings.node, _info_of(entry)) for entry in found.values()]
 
+    def loaded_by_name(self) -> dict[str, Any]:
+        """Return each loaded model that is not shared, a `ServedModel` or an `Embedder`, under one of its names."""
+        names = {entry.weights: name for name, entry in sorted(self._own().items(), reverse=True)}
+        return {name: self.table.loaded[weights] for weights, name in names.items() if weights in self.table.loaded}
+
     def encoder_backends(self) -> dict[str, str]:
         """Return what computes this node's loaded embedding models, and the vision encoders of its unshared models."""
         backends = {}

@@ -9,7 +9,7 @@ any unusual case, from an expert without a holder to a late peer, it gives up, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING
@@ -42,6 +42,10 @@ _PAUSE_STEPS_MIN = 32
 _PAUSE_STEPS_MAX = 1024
 """After a relayed step fails, this many steps go through Python before the relay is tried again."""
 
+_PAUSE_STEPS_REPORTED = 512
+_REPORTED_S = 600.0
+"""The status names a pipeline that has been used so recently, during a pause of this length: the third in a row."""
+
 _KEPT_MAX = 1024
 """Maximum number of pipelines to remember, and of sequences per pipeline."""
 
@@ -65,6 +69,13 @@ class Chain:
         self._pages: dict[int, int] = {}
         """For each sequence, the KV block that the nodes have prepared."""
         self._pause = self._pause_left = 0
+        self._by_python_s = 0.0
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether its recent steps have gone through Python, because relayed ones have failed repeatedly."""
+        is_paused = self._pause_left > 0 and self._pause >= _PAUSE_STEPS_REPORTED
+        return is_paused and perf_counter() < self._by_python_s + _REPORTED_S
 
     def takes(self, rows: PassRows) -> bool:
         """Return whether a step can be relayed, that is, whether the nodes can run it without involving Python."""
@@ -90,6 +101,7 @@ class Chain:
             self._pages.clear()
         self._pages.update((one.name, (one.length + one.rows) // BLOCK_TOKENS) for one in rows.sequences)
         self._pause_left = max(0, self._pause_left - 1)
+        self._by_python_s = perf_counter()
 
     def answered(self, took_s: float) -> None:
         """Record an answered step."""
@@ -114,6 +126,11 @@ class DirectCalls:
         self._mesh = mesh
         self._clock = trio.lowlevel.current_clock()
         self._chains: dict[Pipeline, Chain] = {}
+
+    def refusing(self, serving: Set[NodeId]) -> list[str]:
+        """Return the nodes of the pipelines within ``serving`` for which `Chain.is_refused`. Safe on any thread."""
+        chains = [chain for chain in self._chains.copy().values() if chain.is_refused and set(chain.nodes) <= serving]
+        return sorted({node for chain in chains for node in chain.nodes})
 
     def _ask(
         self, nodes: Sequence[NodeId], budget_s: float, send: Callable[[int], int], done: Callable[[Outcome], None]

@@ -15,6 +15,10 @@ def serving_findings(status: NodeStatus) -> Iterator[FindingStatus]:
     for warning in (status.model_warning, status.gpu_warning, status.serving.draft_warning):
         if warning:
             yield FindingStatus("Warning", warning, "warning")
+    for peer in status.peers:
+        if peer.state in ("alive", "joining"):
+            where = "" if peer.is_self else f"on {peer.node}: "
+            yield from (FindingStatus("Slower", where + text, "warning") for text in peer.slow_paths)
     if not status.secured:
         yield FindingStatus("Warning", "traffic is not encrypted and any node can join (--insecure)", "warning")
     if status.spot_checks is not None and (failed := status.spot_checks.disagreements):

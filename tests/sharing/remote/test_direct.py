@@ -60,6 +60,20 @@ def test_a_chain_that_refuses_often_is_seldom_tried(every, least, most):
     assert least <= tried <= most
 
 
+def test_a_chain_is_named_from_its_third_refusal_until_a_step_is_answered():
+    chain = chain_behind(5)
+    named = []
+    for _ in range(3):
+        chain.failed()
+        chain.by_python(step(5))
+        named.append(chain.is_refused)
+    assert named == [False, False, True]
+    while not chain.takes(step(5)):
+        chain.by_python(step(5))
+    chain.answered(0.001)
+    assert not chain.is_refused
+
+
 def test_one_refusal_leaves_no_call_behind():
     calls, asked = CallTable(), []
 

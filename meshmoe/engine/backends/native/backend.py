@@ -162,6 +162,10 @@ class NativeBackend(Backend):
         """See `Backend.restore_expert_scores`."""
         self.residents.restore_expert_scores(scores)
 
+    def slow_paths(self) -> list[str]:
+        """See `Backend.slow_paths`."""
+        return self.residents.slow_paths()
+
     def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
         """See `Backend.followers`."""
         found = super().followers(route)
@@ -234,6 +238,11 @@ class NativeBackend(Backend):
         self.residents = self.residents.after(error)
         if self.residents is before:
             return False
+        gpu = self.gpu
+        device = "its processor (CPU)" if gpu is None else gpu.name
+        warning = f"{error}: this node computes with {device} from now on; {error.restart_advice}"
+        _log.warning("%s", warning)
+        self.gpu_warning = "; ".join(filter(None, (warning, self.gpu_warning)))
         try:
             self.residents.give_to_kv_cache(self._added_kv_bytes)
             self.blocks.lose(self.residents.regions(), self.residents.regions())
@@ -241,9 +250,6 @@ class NativeBackend(Backend):
             return self._reduce_gpu_use(another)
         if self.relay is not None:
             self.relay.reset_sequences()
-        gpu = self.gpu
-        device = "its processor (CPU)" if gpu is None else gpu.name
-        _log.warning("%s: this node computes with %s from now on", error, device)
         return True
 
     def batch(self, job: Job) -> Batch:

@@ -48,6 +48,7 @@ from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.offload.gpu_layers import ROWS_TELLING, GpuLayers
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
 from meshmoe.engine.backends.native.offload.served import ServedCalls
+from meshmoe.engine.backends.native.offload.slow_paths import slow_paths_of
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
 from meshmoe.engine.kvcache.layout import layer_mask
@@ -76,6 +77,7 @@ class GpuResidentExperts(ResidentExperts):
     Attributes:
         policy: Chooses those.
         served: How many decode calls they have served.
+        rejections: Why `on_gpus` has left out some of the GPUs that it was given.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class GpuResidentExperts(ResidentExperts):
         self._at = [at for at, moe in enumerate(model.moe) if moe >= 0]
         self.policy = ExpertPolicy(*self.addresses.shape)
         self.served = ServedCalls()
+        self.rejections = list[str]()
         own = proxy(self)  # a cycle would delay freeing the GPU's memory
         self.gpus = [
             GpuLayers(share, self.model, self._at, lambda: own.policy.scores, model.release_pages, sizes)
@@ -333,6 +336,10 @@ class GpuResidentExperts(ResidentExperts):
             with blame(one.device):
                 one.trunk.unload(layer)
 
+    def slow_paths(self) -> list[str]:
+        """See `Backend.slow_paths`."""
+        return [text for one in self.gpus for text in slow_paths_of(one, may_pin=self._may_pin)]
+
     def after(self, error: GpuError) -> ResidentExperts:
         """See `ResidentExperts.after`. A GPU that ran out of memory evicts experts; one that failed is dropped."""
         one = next((one for one in self.gpus if one.device is error.device), self.gpus[0])
@@ -345,6 +352,7 @@ class GpuResidentExperts(ResidentExperts):
             one.room_bytes = one.used_bytes // 2  # until the next check of free VRAM
             with suppress(GpuError):
                 one.shrink()
+                one.ran_out_s = perf_counter()
                 _log.warning("%s has no memory left: half of its experts move to the CPU", one.device.name)
                 return self
         self.close()
@@ -432,6 +440,7 @@ def on_gpus(
     Raises:
         GpuError: No GPU can be used, or they have too little memory.
     """
+    rejections = list[str]()
     while True:
         usable = [max(devices, key=free_bytes)] if model.shares_kv or model.loop else devices
         shares = divide(usable, *needs, model.kv_share)
@@ -439,9 +448,12 @@ def on_gpus(
         try:
             if check is not None:
                 check(shares.gpus)
-            return GpuResidentExperts(model, pool, shares.gpus, left, needs.sizes), shares.kv_bytes
+            residents = GpuResidentExperts(model, pool, shares.gpus, left, needs.sizes)
+            residents.rejections = rejections
+            return residents, shares.kv_bytes
         except GpuError as error:
             devices = [device for device in devices if device is not error.device]
             if not devices or error.device is None:
                 raise
+            rejections.append(str(error))
             _log.warning("%s: this node continues without that GPU", error)

@@ -200,6 +200,10 @@ class ResidentExperts:
         """Return the current use of GPU memory, or None without a GPU. Any thread may call this."""
         return None
 
+    def slow_paths(self) -> list[str]:
+        """See `Backend.slow_paths`."""
+        return []
+
     def after(self, error: GpuError) -> ResidentExperts:
         """Return the table to continue with after a `GpuError`: this one, or a new one without the failed GPU."""
         raise error

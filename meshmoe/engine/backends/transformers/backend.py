@@ -62,6 +62,11 @@ class TransformersBackend(Backend):
         self.layers = layers
         self.pool = pool
 
+    def slow_paths(self) -> list[str]:
+        """See `Backend.slow_paths`."""
+        text = "the transformers backend computes this model, without batching, prefix caching or drafts"
+        return [f"{text}: for more speed, choose one that the native backend runs"]
+
     def batch(self, job: Job) -> Batch:
         """See `Backend.batch`."""
         return TransformersBatch(self, job)

@@ -240,6 +240,12 @@ def test_texts_go_on_when_a_gpu(how, others, qwen, tmp_path, caplog, monkeypatch
                 for at in (1, 2):
                     nursery.start_soon(write, at)
             assert [found[at] for at in range(3)] == expected
+            if how == "is full":
+                assert any("run out of memory" in text for text in engine.backend.slow_paths())
+                assert "from now on" not in engine.backend.gpu_warning
+            else:
+                device = gpus[0].name if others else "its processor (CPU)"
+                assert f"computes with {device} from now on; run `meshmoe restart`" in engine.backend.gpu_warning
 
     trio.run(main)
     assert any("GPU" in one.message for one in caplog.records)

@@ -145,6 +145,22 @@ def test_a_drafter_that_does_not_fit_is_reported(family, warning, tmp_path, gpu,
     assert draft_warning(drafting.backend, model).startswith(warning)
 
 
+def test_drafts_that_fail_are_reported_until_one_works(tmp_path, gpu):
+    model, pool = model_with_drafter("gemma4_text", tmp_path)
+    drafting = Drafting(model, pool, model.assistant, gpu)
+    ids = drafting.read(3)
+    gpu.fail(2)
+    try:
+        assert not drafting.sequence.draft_run(ids, [], 2, SamplingTable())
+    finally:
+        gpu.fail(0)
+    assert draft_warning(drafting.backend, model).startswith("drafts are skipped")
+    assert drafting.sequence.draft_run(ids, [], 2, SamplingTable())
+    assert draft_warning(drafting.backend, model) == ""
+    drafting.backend.draft_model = object()
+    assert draft_warning(drafting.backend, model).startswith("the CPU computes the draft model")
+
+
 @pytest.mark.parametrize("family", ["qwen3_moe", "gemma4_text"])
 def test_with_two_gpus_the_one_with_the_head_drafts(family, tmp_path, gpu):
     model, pool = model_with_drafter(family, tmp_path)

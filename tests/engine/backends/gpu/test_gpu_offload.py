@@ -6,6 +6,7 @@ import gc
 import random
 import threading
 from contextlib import closing
+from ctypes import CFUNCTYPE, c_int, c_void_p, cast
 from itertools import count
 from types import SimpleNamespace
 
@@ -73,6 +74,10 @@ def _late_gpu(seed=1):
     gpu.offer_graphs()
     gpu.delay(seed)
     return gpu
+
+
+def _names(residents, words):
+    return any(words in text for text in residents.slow_paths())
 
 
 def _restless(residents, seed=0):
@@ -237,8 +242,10 @@ def test_experts_stay_pinned_only_while_that_is_safe(qwen, monkeypatch):
         pool.ram_bytes = pool.used_bytes
         pin_now(residents)
         assert gpu.count("registered") >= pinned.size_bytes == pool.used_bytes
+        assert not _names(residents, "uploads")
         monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 1 << 30))
         pin_now(residents)
+        assert _names(residents, "RAM is too short to pin")
         assert gpu.count("registered") == pinned.size_bytes == 0
         monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, (2 << 30) + pool.used_bytes))
         pin_now(residents)
@@ -246,6 +253,7 @@ def test_experts_stay_pinned_only_while_that_is_safe(qwen, monkeypatch):
         monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 4 << 30))
         pin_now(residents)
         assert gpu.count("registered") >= pinned.size_bytes == pool.used_bytes
+        assert not _names(residents, "uploads")
 
 
 def test_filling_stops_at_its_time_limit_and_continues_at_the_next_refresh(qwen, monkeypatch):
@@ -284,6 +292,34 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert differing_passes(residents, model, pool, [[2], *STEPS * 2], pin_now) == []
         assert residents.gpus[0].gpu.measures.arrived > 0
         assert gpu.count("registered") == 0
+        assert _names(residents, "pinned memory was refused")
+
+
+def test_graphs_that_were_given_up_are_named(qwen):
+    model, pool = qwen
+    gpu = EmulatedGpu(1 << 30)
+    gpu.offer_graphs()
+    refuse = CFUNCTYPE(c_int)(lambda: 801)
+    gpu.driver.make_graph = cast(refuse, c_void_p)
+    with closing(offloading(model, pool, gpu, 2)) as residents:
+        assert residents.slow_paths() == []
+        assert differing_passes(residents, model, pool, STEPS) == []
+        assert _names(residents, "decodes without graphs")
+    assert not _names(residents, "graphs"), "another thread may still ask"
+
+
+def test_vram_that_others_have_taken_is_named_until_it_is_free(qwen):
+    model, pool = qwen
+    gpu = EmulatedGpu(1 << 30)
+    with closing(offloading(model, pool, gpu, 2)) as residents:
+        list(run_passes(residents, [[1]], pin_now))
+        layers = residents.gpus[0]
+        gpu.take(gpu.free_bytes() - layers.reserved_bytes + pool.used_bytes // 2)
+        pin_now(residents)
+        assert _names(residents, "have taken VRAM")
+        gpu.take(0)
+        pin_now(residents)
+        assert not _names(residents, "have taken VRAM")
 
 
 def test_pinned_experts_give_way_to_the_buffers_of_prefill(qwen):

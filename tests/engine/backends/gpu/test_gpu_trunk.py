@@ -16,7 +16,7 @@ from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend
 from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, gpu_room, reserve_bytes
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.backends.native.trunk import layer_use
+from meshmoe.engine.backends.native.trunk import gpu_trunk, layer_use
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
@@ -192,6 +192,23 @@ def test_a_trunk_that_does_not_fit_has_the_same_bits(family, tmp_path):
     for found, expected in zip(outputs(residents, IDS), outputs(ResidentExperts(model.native, pool), IDS), strict=True):
         assert torch.equal(found, expected)
         assert trunk.held != trunk.sizes.keys()
+
+
+@needs_emulator
+def test_a_trunk_that_is_swapped_for_every_token_is_named_until_it_fits(qwen, monkeypatch):
+    monkeypatch.setattr(gpu_trunk, "_SWAPS_TOLERATED", 3)
+    model, pool = qwen
+    residents = with_trunk_share(model.native, pool, EmulatedGpu(), 0.7)
+    layers = len(model.native.layers)
+    with ThreadPool(1) as threads:
+        backend = NativeBackend(residents, None, 1 << 20, threads)
+        for end, passes, is_named in ((layers, 2, False), (layers, 1, True), (1, 3, False), (layers, 1, False)):
+            sequence = backend.sequence()
+            for _ in range(passes):
+                rows = [Row(sequence, 5, GenerationStats(), logits=end == layers)]
+                batch = backend.batch(NoJob())
+                batch.forward(rows) if end == layers else batch.compute_layers(rows, 0, end, [])
+            assert (gpu_trunk.SWAPPING in backend.slow_paths()) == is_named
 
 
 @needs_emulator

@@ -55,6 +55,7 @@ class GpuDrafter:
 
     Attributes:
         memory: Its KV cache, if it has one.
+        failure: The error of its latest run; empty if that has worked.
     """
 
     def __init__(self, device: Device, served: GpuModel, parts: DrafterParts) -> None:
@@ -64,6 +65,7 @@ class GpuDrafter:
         self._weights = DrafterTable.from_buffer_copy(parts.weights)
         self._gpu = GpuModel(device, parts.table, range(parts.weights.first_layer, parts.table.layer_count))
         self._has_failed = False
+        self.failure = ""
         self.memory: MultiGpuMemory | None = None
         try:
             self._gpu.keep_drafter(served, self._weights)
@@ -120,7 +122,9 @@ class GpuDrafter:
             if not self._has_failed:
                 _log.warning("%s: a draft is skipped", error)
             self._has_failed = True
+            self.failure = str(error)
             return None
+        self.failure = ""
         return list(zip(all_tokens[len(tokens) :].tolist(), inputs[len(inputs) - draws :].tolist(), strict=True))
 
     def new_logits(self) -> Tensor:

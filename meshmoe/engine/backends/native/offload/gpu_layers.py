@@ -49,6 +49,7 @@ class GpuLayers:
         weights_bytes: The VRAM that the trunk and the experts share. The trunk goes first.
         most_bytes: The most of it that experts may ever use.
         reserved_bytes: The VRAM that stays free for working buffers and other programs.
+        ran_out_s: The ``perf_counter()`` time at which an allocation last failed, so that experts had to leave.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class GpuLayers:
         self.device = share.device
         self.layers = share.layers
         self.reserved_bytes = reserve_bytes(share.device)
+        self.ran_out_s: float | None = None
         with blame(share.device):
             self.gpu = GpuModel(share.device, model, share.layers, lazy=True)
         self.trunk = GpuTrunk(self.gpu, model, share.layers, uploaded, share.expert_bytes)
@@ -241,6 +243,11 @@ class GpuLayers:
     def _left_bytes(self) -> int:
         left_bytes = min(self.weights_bytes - self._lent_bytes, self._available_bytes) - self.trunk.used_bytes
         return min(left_bytes, self.most_bytes - self._lent_bytes) if self._lent_bytes else left_bytes
+
+    @property
+    def taken_bytes(self) -> int:
+        """The part of `weights_bytes` that other programs or models had at the last check."""
+        return max(0, self.weights_bytes - self._lent_bytes - self._available_bytes)
 
     @property
     def beside_trunk_bytes(self) -> int:

@@ -113,6 +113,16 @@ class PinnedExperts:
         return bool(self._pins or self._finished)
 
     @property
+    def is_refused(self) -> bool:
+        """Whether a driver that can pin memory has refused to. Any thread may read this."""
+        return bool(self._driver.lock) and self._refused.is_set()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing is pinned because RAM is short. Any thread may read this."""
+        return self._is_paused
+
+    @property
     def should_unpin(self) -> bool:
         """Whether `keep` would unpin all experts now. Any thread may read this."""
         return self.has_any and (self._refused.is_set() or _is_ram_short())

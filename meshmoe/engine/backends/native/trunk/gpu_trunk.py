@@ -21,7 +21,13 @@ _log = logging.getLogger(__name__)
 _ROW = np.dtype(ROW)
 
 _SWAPS_TOLERATED = 64
-"""After so many passes that did not fit, the user is warned. The self-test has fewer."""
+"""After so many passes that did not fit, the user is warned. The self-test has fewer. The warning ends when
+as many in a row have fitted."""
+
+SWAPPING = (
+    "the trunk of the layers that this node computes does not fit on its GPU, so some are copied there for every "
+    "token: add a machine, lower --kv-cache, or compare the speed with --device cpu"
+)
 
 
 class GpuTrunk:
@@ -62,9 +68,16 @@ class GpuTrunk:
         self._loop = range(model.loop_begin, model.loop_end)
         self._uploaded = uploaded
         self._swaps = 0
+        self._passes_since_swap = 0
+
+    @property
+    def is_swapping(self) -> bool:
+        """Whether passes keep needing more parts than fit. Any thread may read this."""
+        return self._swaps >= _SWAPS_TOLERATED and self._passes_since_swap < _SWAPS_TOLERATED
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int, make_room: Callable[[int], None]) -> int:
         """Call `GpuModel.run` with the parts that it needs. ``make_room`` gets the size of each upload before it."""
+        self._passes_since_swap += 1
         first = self._loop.start if begin in self._loop else begin
         needs_head = end == self.head and (self.head in self.held or _wants_logits(workspace))
         needed = range(first, end + needs_head)
@@ -139,12 +152,12 @@ class GpuTrunk:
                 begin = end
 
     def _count_swap(self) -> None:
+        if self._passes_since_swap >= _SWAPS_TOLERATED:
+            self._swaps = 0
+        self._passes_since_swap = 0
         self._swaps += 1
         if self._swaps == _SWAPS_TOLERATED:
-            _log.warning(
-                "the trunk of the layers that this node computes does not fit on its GPU, so some are copied there "
-                "for every token: add a machine, lower --kv-cache, or compare the speed with --device cpu"
-            )
+            _log.warning("%s", SWAPPING)
 
 
 def _wants_logits(workspace: WorkspaceTable) -> bool:
