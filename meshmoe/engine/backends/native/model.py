@@ -36,7 +36,7 @@ from meshmoe.engine.kvcache.layout import BlockLayout, layer_mask
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.key_factors import key_factors
 from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
-from meshmoe.native.matrix import PANEL, StoredMatrix
+from meshmoe.native.matrix import PANEL, Matrix, StoredMatrix
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.packed_format import MappedFile
 
@@ -256,6 +256,10 @@ class NativeModel:
         """
         mask = layer_mask(layers.start, layers.stop)
         return max(layout.budget_share(mask) for layout in (self.block_layout, self.state_layout))
+
+    def matrices_of(self, layer: int) -> Sequence[Matrix]:
+        """Return the packed matrices of a layer's trunk."""
+        return self._weights.groups[layer]
 
     def release_pages(self, layer: int) -> None:
         """Free the RAM of a layer's matrices if they are mapped from files. The CPU reads them again on demand.

@@ -1,14 +1,15 @@
 """Before GPUs serve, compare their bits with the CPU's on the real model. An unknown GPU may be slow, but never wrong.
 
-The test runs the model's whole trunk, divided among the GPUs as it will be for serving. A node may hold no experts yet,
-so one expert of each shape and quantization stands in for all others like it.
+The model is divided among the GPUs as it will be for serving, and each GPU runs one of its layers of each kind
+(`typical_layers`), like a stage of a pipeline. A node may hold no experts yet, so one expert of each shape and
+quantization stands in for all others like it.
 
 Before it, a probe (``meshmoe.native.gpu_probe``) checks fused multiply-add, separate multiply and add, division, square
-root, denormal numbers, and the 8-bit and float16 sums of tensor cores. Eleven short passes then cover prefill, decode,
+root, denormal numbers, and the 8-bit and float16 sums of tensor cores. A few short passes then cover prefill, decode,
 batches and draft verification. If they differ on several GPUs together, none of those is used.
 
-The passes end at about 300 tokens, so they reach neither the edge of a longer sliding window nor the top-k selection of
-sparse attention.
+The last passes cross the edge of a sliding window, or the length from which sparse attention selects keys. They end at
+about 300 tokens if that edge lies beyond 4,096 tokens, or if its KV cache would take over a twentieth of a GPU.
 
 Before a GPU serves a model for the first time, the node compares its results with the CPU's. If they are equal only
 without a feature such as tensor cores, the node works without it, which is slower. If they still differ, it uses its
@@ -16,8 +17,6 @@ other GPUs or its CPU, or exits with ``--device cuda`` or ``vulkan``.
 
 The log, ``meshmoe status`` (``gpu_warning`` in its JSON) and ``meshmoe doctor`` report these cases. A passed test is
 cached. ``MESHMOE_GPU_SELF_TEST=off`` skips the test, with a warning.
-
-The test reaches only about 300 tokens, so it does not cover long sliding windows or sparse attention.
 """
 
 from __future__ import annotations
@@ -25,8 +24,9 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from itertools import batched
 from typing import NamedTuple, NoReturn, cast
 
 import numpy as np
@@ -39,10 +39,12 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_blocks import blame
 from meshmoe.engine.backends.native.gpu_division import GpuShare, names_of
+from meshmoe.engine.backends.native.layer_kinds import typical_layers
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Row
+from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.runtime.job import Job
 from meshmoe.native.gpu import EVENT_FUNCTIONS, MORE_FUNCTIONS, PINNING_FUNCTIONS, Device, GpuError
 from meshmoe.native.gpu_probe import (
@@ -62,6 +64,15 @@ _log = logging.getLogger(__name__)
 
 _SEQUENCES = 3
 _LONGEST_TOKENS = 320
+"""The length of the first sequence after all passes, unless it is made longer to cross a window."""
+
+_CROSSED_TOKENS = 270
+"""The position in the middle of the prefill behind a long context, likewise."""
+
+_WINDOW_TOKENS_MAX = 4096
+_KV_SHARE_MAX = 0.05
+
+_FILLING_ROWS = 70
 
 _EXPERT_SHARE = 0.25
 """The share of VRAM that experts get in the test if the whole trunk would leave them none."""
@@ -84,7 +95,7 @@ _PASSES = (
     *[_Pass("decode", (1,))] * 3,
     _Pass("batched decode", (1, 1, 1)),
     # Long contexts have kernels of their own. The CPU copies the GPUs' KV cache instead of prefilling that far.
-    *[_Pass("filling the context", (70,), compared=False)] * 3,
+    _Pass("filling the context", (210,), compared=False),
     _Pass("prefill behind a long context", (_LARGE_TILES_ROWS,)),
     # Drafts and short prompts run the decode kernels in another mode. This many rows also fill a large GPU, which
     # selects the thread block sizes of long contexts. Recurrent layers log them, and the next pass replays the log.
@@ -213,7 +224,14 @@ def _use_plain_launches(devices: Sequence[Device]) -> bool:
 def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuShare]) -> str:
     """Return the name of the first pass whose output differs between the GPUs and the CPU; empty if none does."""
     model = subject.model
-    rng = random.Random(0)
+    stand_ins = pool.weights()
+    by_layer = {expert.layer: weights for expert, weights in stand_ins.items()}
+    stages = typical_layers(model, by_layer, [share.layers for share in shares])
+    tested = {model.moe[at] for layers in stages for at in layers}
+    pool = ExpertPool(pool.capacity_bytes)
+    pool.add_all({expert: weights for expert, weights in stand_ins.items() if expert.layer in tested})
+    added_tokens = {layers: _tokens_to_window(model, layers, shares) for layers in stages}
+    tokens_max = _LONGEST_TOKENS + max(added_tokens.values())
     with ExitStack() as stack:
         stack.callback(model.release_all_pages)
         threads = stack.enter_context(ThreadPool(subject.threads))
@@ -226,19 +244,47 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
                 one.most_bytes = int(_EXPERT_SHARE * one.weights_bytes)
                 one.trunk.give_up(one.most_bytes)
         # Recurrent states can make the test's KV cache larger than the one for serving, so experts get only the rest.
-        gpu = stack.enter_context(closing(_Runner(residents, threads)))
+        gpu = stack.enter_context(closing(_Runner(residents, threads, tokens_max)))
         residents.refresh()
         while any(one.filling for one in residents.gpus):
             residents.refresh()
         reference = _ReleasingExperts if any(share.device.integrated for share in shares) else ResidentExperts
-        cpu = stack.enter_context(closing(_Runner(reference(model, pool), threads)))
-        for name, counts, compared in _PASSES:
-            tokens = [[rng.randrange(model.vocabulary) for _ in range(count)] for count in counts]
-            found = gpu.forward(tokens)
-            if not compared:
-                cpu.skip(tokens, gpu)
-            elif not all(map(_have_equal_bits, found, cpu.forward(tokens))):
+        cpu = stack.enter_context(closing(_Runner(reference(model, pool), threads, tokens_max)))
+        for layers in stages:
+            with gpu.stage(layers), cpu.stage(layers):
+                if differing := _compare_passes(model, gpu, cpu, added_tokens[layers]):
+                    return differing
+    return ""
+
+
+def _tokens_to_window(model: NativeModel, layers: range, shares: Sequence[GpuShare]) -> int:
+    """Return how many tokens to add to the context, so that the passes behind it cross the layers' longest window."""
+    memory_bytes = _KV_SHARE_MAX * min(share.device.memory_bytes for share in shares)
+    most_tokens = min(_WINDOW_TOKENS_MAX, memory_bytes / model.token_bytes)
+    windows = (abs(int(model.layers[at].window)) for at in layers)  # That of chunked attention is negative.
+    return max((tokens - _CROSSED_TOKENS for tokens in windows if _CROSSED_TOKENS < tokens <= most_tokens), default=0)
+
+
+def _compare_passes(model: NativeModel, gpu: _Runner, cpu: _Runner, added_tokens: int) -> str:
+    """Run all passes on two runners, and return the name of the first that differs; empty if none does."""
+    rng = random.Random(0)
+    generator = torch.Generator().manual_seed(0)
+
+    def random_input(counts: Sequence[int]) -> _Input:
+        tokens = [[rng.randrange(model.vocabulary) for _ in range(count)] for count in counts]
+        return _Input(tokens, torch.randn(sum(counts), model.hidden, generator=generator).to(model.dtype))
+
+    for name, counts, compared in _PASSES:
+        if compared:
+            given = random_input(counts)
+            if not all(map(_have_equal_bits, gpu.forward(given), cpu.forward(given))):
                 return name
+            continue
+        for rows in batched(range(counts[0] + added_tokens), _FILLING_ROWS):
+            given = random_input([len(rows)])
+            gpu.forward(given)
+            cpu.skip(given)
+        cpu.copy_from(gpu)
     return ""
 
 
@@ -276,36 +322,61 @@ class _StrictBackend(NativeBackend):
         raise error
 
 
-class _Runner:
-    """Runs forward passes on a backend with a small KV cache of its own."""
+class _Input(NamedTuple):
+    """A pass's tokens by sequence, and its ``[rows, hidden]`` states for a stage that does not begin the model."""
 
-    def __init__(self, residents: ResidentExperts, threads: ThreadPool) -> None:
+    tokens: Sequence[Sequence[int]]
+    hidden: Tensor
+
+
+class _Runner:
+    """Runs some layers on a backend with a small KV cache of its own."""
+
+    def __init__(self, residents: ResidentExperts, threads: ThreadPool, tokens_max: int) -> None:
         model = residents.native
-        blocks = _LONGEST_TOKENS // BLOCK_TOKENS + 2 * _SEQUENCES
+        blocks = tokens_max // BLOCK_TOKENS + 2 * _SEQUENCES
         # Recurrent states get half of the budget, and each sequence has one state and one snapshot.
         budget = blocks * model.block_bytes
         kv_bytes = 2 * max(budget, 2 * _SEQUENCES * model.state_bytes) if model.state_bytes else budget
         self._backend = _StrictBackend(residents, None, kv_bytes, threads)
         self._batch = self._backend.batch(cast(Job, _SoleJob()))
-        self._sequences = [self._backend.sequence() for _ in range(_SEQUENCES)]
+        self._layers = range(0)
+        self._sequences = list[KvSequence]()
 
     def close(self) -> None:
         self._batch.close()
 
-    def forward(self, tokens: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
-        """Return the logits of each sequence's last token, and all hidden states."""
-        return self._batch.forward(list(self._rows(tokens))), self._batch.outcome()
+    @contextmanager
+    def stage(self, layers: range) -> Iterator[None]:
+        """Compute these layers, for new sequences, during the block."""
+        self._layers = layers
+        mask = layer_mask(layers.start, layers.stop)
+        self._sequences = [self._backend.sequence(layers=mask) for _ in range(_SEQUENCES)]
+        yield
+        for sequence in self._sequences:
+            sequence.close()
 
-    def skip(self, tokens: Sequence[Sequence[int]], other: _Runner) -> None:
-        """Advance without computing, and copy the KV cache of a runner that has computed the same passes."""
-        self._batch.compute_layers(list(self._rows(tokens)), 0, 0, [])
+    def forward(self, given: _Input) -> list[Tensor]:
+        """Return all hidden states, and after the model's last layer the logits of each sequence's last token."""
+        layers = self._layers
+        hidden = [given.hidden] if layers.start else []
+        found = self._batch.compute_layers(list(self._rows(given.tokens)), layers.start, layers.stop, hidden)
+        return [found.hidden] if found.logits is None else [found.hidden, found.logits]
+
+    def skip(self, given: _Input) -> None:
+        """Advance the sequences without computing."""
+        self._batch.compute_layers(list(self._rows(given.tokens)), 0, 0, [])
+
+    def copy_from(self, other: _Runner) -> None:
+        """Copy the KV cache of a runner that has computed what this one has skipped."""
         for ours, theirs in zip(self._sequences, other._sequences, strict=True):
             ours.copy_from(theirs)
 
     def _rows(self, tokens: Sequence[Sequence[int]]) -> Iterator[Row]:
+        has_head = self._layers.stop == len(self._backend.model.layers)
         for sequence, own in zip(self._sequences, tokens, strict=False):
             for at, token in enumerate(own, 1):
-                yield Row(sequence, token, GenerationStats(), logits=at == len(own))
+                yield Row(sequence, token, GenerationStats(), logits=has_head and at == len(own))
 
 
 def random_expert(blank: ExpertMatrices) -> ExpertMatrices:

@@ -32,7 +32,7 @@ def flip_a_bit(monkeypatch, when):
 
     def wrong_run(self, workspace, begin, end):
         found = run(self, workspace, begin, end)
-        if when(self._device, workspace.count):
+        if end == self._model.layer_count and when(self._device, workspace.count):
             ctypes.c_uint32.from_address(workspace.logits + 4 * 7).value ^= 1
         return found
 

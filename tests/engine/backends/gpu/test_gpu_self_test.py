@@ -9,6 +9,7 @@ import torch
 from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native import self_test
+from meshmoe.engine.backends.native.layer_kinds import typical_layers
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -163,7 +164,7 @@ def test_it_can_be_turned_off_with_a_warning(checkpoint, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_5_moe_text", "glm_moe_dsa"])
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_5_moe_text", "glm_moe_dsa", "inkling2_text"])
 def test_all_passes_on_two_gpus_of_a_node_without_experts(family, tmp_path, monkeypatch):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path / "model", seed=5))
     model = load_model(checkpoint, device=[EmulatedGpu(), EmulatedGpu(number=1)])
@@ -246,3 +247,34 @@ def test_a_short_pass_reaches_the_kernels_of_long_prompts(of_experts, tmp_path, 
     monkeypatch.setattr(gpu, "kernels", with_a_fault)
     assert self_test._first_difference(subject, pool, equal_shares(model, 1 << 30, gpu)) == "prefill"
     assert gpu.driver.large_tiles_rows == 0
+
+
+@pytest.mark.parametrize(("parts", "tested"), [([range(8)], [0, 7]), ([range(4), range(4, 8)], [0, 2, 4, 7])])
+def test_each_gpu_runs_one_layer_of_each_kind(parts, tested, tmp_path):
+    model = gemma_with_windows(tmp_path, 3, 64)
+    assert [at for layers in typical_layers(model.native, {}, parts) for at in layers] == tested
+
+
+@pytest.mark.slow
+def test_it_finds_a_fault_beyond_a_long_sliding_window(tmp_path, monkeypatch):
+    model = gemma_with_windows(tmp_path, 8, 512)
+    subject = self_test.Subject(model.native, "", model.stand_in_pool, 1)
+    shares = equal_shares(model.native, 1 << 30, EmulatedGpu())
+    assert self_test._first_difference(subject, model.stand_in_pool(), shares) == ""
+    residents = self_test.GpuResidentExperts
+
+    def with_a_longer_window(*arguments):
+        model.native.layers[0].window += 1
+        found = residents(*arguments)
+        model.native.layers[0].window -= 1
+        return found
+
+    monkeypatch.setattr(self_test, "GpuResidentExperts", with_a_longer_window)
+    assert self_test._first_difference(subject, model.stand_in_pool(), shares) == "prefill behind a long context"
+
+
+def gemma_with_windows(directory, period, window):
+    kinds = ["sliding_attention" if (at + 1) % period and at < 7 else "full_attention" for at in range(8)]
+    settings = {"num_hidden_layers": 8, "layer_types": kinds, "sliding_window": window}
+    path = make_tiny_checkpoint("gemma4_text", directory / "model", seed=5, changes=settings)
+    return load_model(Checkpoint.open(path), decode="lean")
