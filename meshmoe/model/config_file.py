@@ -6,7 +6,7 @@ import json
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,8 @@ _ROPE_BY_LAYER_TYPE = re.compile(r'"rope_scaling"(?=\s*:\s*\{\s*"(?:full|sliding
 _NO_ROPE_SCALING = re.compile(r'"rope_scaling"(?=\s*:\s*null)')
 _WITHOUT_ROPE = re.compile(r'"model_type"\s*:\s*"(?:kimi_linear|glm5_next_text|nemotron_h)"')
 _TEXTS = frozenset(name for name in MODEL_FILES if name.endswith((".json", ".jinja")))
+
+CONFIG_FILES = ("config.json", "generation_config.json")
 
 
 def load_config(directory: Path) -> Any:
@@ -53,7 +55,7 @@ def load_config(directory: Path) -> Any:
             "update transformers, or choose another model"
         )
     _check_values(path, content)
-    with in_utf8(directory) as clean:
+    with in_utf8(directory, CONFIG_FILES) as clean:
         try:
             config = transformers.AutoConfig.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
             if family == mimo.FAMILY:
@@ -72,18 +74,18 @@ def load_config(directory: Path) -> Any:
 
 
 @contextmanager
-def in_utf8(directory: Path) -> Iterator[Path]:
-    """Yield a directory with the checkpoint's configuration and tokenizer files in a form that transformers can read.
+def in_utf8(directory: Path, names: Collection[str] = MODEL_FILES) -> Iterator[Path]:
+    """Yield a directory with the checkpoint's small files of these names, in a form that transformers can read.
 
     This is `directory` itself, or a temporary copy if a file is not UTF-8 or a model type or key must be renamed.
     """
-    texts = {path.name: path for path in map(directory.joinpath, _TEXTS) if path.is_file()}
+    texts = {path.name: path for path in map(directory.joinpath, _TEXTS.intersection(names)) if path.is_file()}
     changed = {name: text for name, path in texts.items() if (text := _changed(path)) is not None}
     if not changed:
         yield directory
         return
     with tempfile.TemporaryDirectory(prefix="meshmoe-") as made:
-        for path in map(directory.joinpath, MODEL_FILES):
+        for path in map(directory.joinpath, names):
             if path.name in changed:
                 (Path(made) / path.name).write_text(changed[path.name], encoding="utf-8")
             elif path.is_file():

@@ -2,14 +2,18 @@
 
 transformers parses the whole file in Python only for its added tokens, and the library then copies the vocabulary into
 a generic JSON tree before it builds the model. Here the file is parsed once, and both get what they would have found.
+
+Building a large vocabulary's tables takes over a second, and the library cannot store them. So the latest ones stay in
+memory, for the next load of the same model and for the check of the request that waits for it.
 """
 
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from tokenizers import AddedToken, Tokenizer
@@ -20,6 +24,7 @@ from transformers.models.auto.tokenization_auto import (
     TOKENIZER_MAPPING_NAMES,
 )
 
+from meshmoe.core.checksums import new_checksum
 from meshmoe.core.nesting import NestingError, check_json
 
 _PLAIN_CLASSES = ("TokenizersBackend", "PreTrainedTokenizerFast")
@@ -48,6 +53,18 @@ _SECTIONS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _BPE = msgspec.json.Decoder(_Bpe)
 
 
+class _Tables(NamedTuple):
+    """The vocabulary and the merges of the ``tokenizer.json`` with a checksum, and that file's other sections."""
+
+    checksum: bytes
+    model: BPE
+    sections: dict[str, msgspec.Raw]
+
+
+_latest = list[_Tables]()
+_parsing = threading.Lock()
+
+
 class Uncopied:
     """Hands a tokenizer to transformers, whose own copy of it would be serialized and parsed again."""
 
@@ -62,7 +79,8 @@ def from_pretrained(directory: Path) -> Any:
     """Return what ``AutoTokenizer.from_pretrained`` does for a directory, without remote code, and raise as it does."""
     options: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
     try:
-        parsed = _parsed_arguments(directory)
+        with _parsing:
+            parsed = _parsed_arguments(directory)
     except NestingError:
         raise
     except Exception:  # transformers reads other kinds of files, and reports damaged ones
@@ -76,13 +94,18 @@ def from_pretrained(directory: Path) -> Any:
 def _parsed_arguments(directory: Path) -> dict[str, Any]:
     """Return the arguments with which transformers need not parse ``tokenizer.json``."""
     content = (directory / "tokenizer.json").read_bytes()
-    check_json(content)
-    sections = _SECTIONS.decode(content)
+    checksum = new_checksum(content).digest()
+    tables = next((one for one in _latest if one.checksum == checksum), None)
+    if tables is None:
+        _latest.clear()
+        check_json(content)
+    sections = _SECTIONS.decode(content) if tables is None else tables.sections
     config = json.loads((directory / "tokenizer_config.json").read_bytes())
     added = {token.pop("id"): AddedToken(**token) for token in msgspec.json.decode(sections["added_tokens"])}
     arguments = dict[str, Any]()
     if _has_plain_class(directory, config):
-        arguments["tokenizer_object"] = Uncopied(_backend(sections, added))
+        _latest[:] = [tables or _build_tables(checksum, sections)]
+        arguments["tokenizer_object"] = Uncopied(_backend(_latest[0], added))
         # The backend has them all. transformers copies the others several times, and uses only those with a role.
         named = set(_texts_in(config))
         added = {number: token for number, token in added.items() if token.content in named}
@@ -107,11 +130,18 @@ def _has_plain_class(directory: Path, config: dict[str, Any]) -> bool:
     return config.get("tokenizer_class") in _PLAIN_CLASSES
 
 
-def _backend(sections: dict[str, msgspec.Raw], added: dict[int, AddedToken]) -> Tokenizer:
-    """Return what ``Tokenizer.from_file`` does. Raises `msgspec.ValidationError` unless the file has a BPE model."""
-    model = msgspec.structs.asdict(_BPE.decode(sections["model"]))
-    others = {**sections, "model": _Bpe({}, []), "added_tokens": []}
+def _build_tables(checksum: bytes, sections: dict[str, msgspec.Raw]) -> _Tables:
+    """Raises `msgspec.ValidationError` unless the file has a BPE model."""
+    fields = msgspec.structs.asdict(_BPE.decode(sections["model"]))
+    model = BPE(**{name: value for name, value in fields.items() if value is not None})
+    # A section that is not copied would keep the whole file in memory.
+    return _Tables(checksum, model, {name: section.copy() for name, section in sections.items() if name != "model"})
+
+
+def _backend(tables: _Tables, added: dict[int, AddedToken]) -> Tokenizer:
+    """Return what ``Tokenizer.from_file`` does. All results for one file share its model."""
+    others = {**tables.sections, "model": _Bpe({}, []), "added_tokens": []}
     backend: Tokenizer = Tokenizer.from_buffer(msgspec.json.encode(others))
-    backend.model = BPE(**{name: value for name, value in model.items() if value is not None})
+    backend.model = tables.model
     backend.add_tokens(list(added.values()))
     return backend

@@ -22,7 +22,7 @@ from meshmoe.core.checksums import new_checksum
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers, strip_experts
 from meshmoe.model.building import building
-from meshmoe.model.config_file import in_utf8
+from meshmoe.model.config_file import CONFIG_FILES, in_utf8
 from meshmoe.model.formats import mimo
 from meshmoe.model.formats.quantization import FACTOR, WEIGHT, count_weights, is_plain
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, GGUF_FP8, TensorSpec, aligned_views
@@ -387,7 +387,7 @@ def generation_config_of(source: WeightSource) -> GenerationConfig:
     options = dict[str, Any]()
     if not path.is_file():
         options = {"config_file_name": "config.json", "_from_model_config": True}
-    with in_utf8(source.directory) as directory:
+    with in_utf8(source.directory, CONFIG_FILES) as directory:
         try:
             found = GenerationConfig.from_pretrained(directory, local_files_only=True, **options)
             ends = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]
