@@ -6,8 +6,7 @@ import contextlib
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -19,10 +18,11 @@ from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
-from meshmoe.core.resources import cores
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_packing import pack_experts, stored_dtype
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
+from meshmoe.engine.backends.expert_stream import ExpertStream
+from meshmoe.engine.backends.native.compiling import compile_for_shapes, compile_for_trunk
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
 from meshmoe.engine.backends.native.drafters.draft_model import DraftWeights
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
@@ -43,11 +43,10 @@ from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
-from meshmoe.native.cuda import CudaGpu, compile_ahead, find_compiler, open_gpus
+from meshmoe.native.cuda import CudaGpu, find_compiler, open_gpus
 from meshmoe.native.gpu import Device, GpuError
-from meshmoe.native.gpu_sources import PROBE_SOURCE, source_of, sources_of_shapes
-from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
-from meshmoe.native.matrix import packed_kind
+from meshmoe.native.library import Kind, ThreadPool
+from meshmoe.native.matrix import Matrix
 from meshmoe.native.packed_files import DeferredFiles, PackedFiles, are_experts_large
 from meshmoe.native.packed_format import MappedFile
 from meshmoe.native.vulkan import device as vulkan
@@ -66,8 +65,6 @@ type Rounding = Literal["published", "8bit", "4bit"]
 
 _TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q8_0}
 _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q4_0}
-
-_PACKERS_MAX = 8
 
 ARITHMETIC = 2
 """The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
@@ -113,6 +110,7 @@ class LoadedModel:
         draft_name: The name of what ``--draft-model`` gave, if it is loaded.
         draft_warning: Why that, or the drafter that comes with the model, is not loaded; empty if all are.
         compact_bytes: Like ``expert_bytes``, with IQ formats kept compact.
+        stream: The experts whose loading began together with the trunk's, if any.
     """
 
     trunk: nn.Module
@@ -143,6 +141,7 @@ class LoadedModel:
     draft_name: str = ""
     draft_warning: str = ""
     gpu_warning: str = ""
+    stream: ExpertStream | None = None
 
     @property
     def shape(self) -> ModelShape:
@@ -183,8 +182,10 @@ class LoadedModel:
         size_bytes = (self.least_expert_bytes if compact else self.expert_bytes)[expert.layer]
         is_compact = size_bytes < self.expert_bytes[expert.layer]
         pack = partial(pack_experts, source, self.dtype, self.rounded, compact=is_compact)
-        store = open_expert_store(source, None if in_ram or is_compact else self.files)
-        found = store.map(expert, size_bytes, pack)
+        files = None if in_ram or is_compact else self.files
+        found = None if files is None or self.stream is None else self.stream.take(expert)
+        if found is None:
+            found = open_expert_store(source, files).map(expert, size_bytes, pack)
         if (file := MappedFile.of(found["up"])) is not None:
             source.mapped_experts.add(file)
         loaded = Expert(found.get("gate"), found["up"], found["down"])
@@ -232,29 +233,29 @@ class LoadedModel:
         return self.modules is None or self.modules.divisible
 
 
-@contextlib.contextmanager
-def _packing_experts(
-    source: WeightSource, files: PackedFiles, dtype: torch.dtype, rounded: Kind | None, sizes: Sequence[int]
-) -> Iterator[None]:
-    """Write the experts' missing packed copies for the duration of the block, on the cores that it leaves idle.
-
-    Errors are ignored, because loading that expert meets them again.
-    """
+def _stream_experts(
+    source: WeightSource,
+    files: PackedFiles,
+    dtype: torch.dtype,
+    rounded: Kind | None,
+    sizes: Sequence[int],
+    *,
+    has_gpu: bool,
+) -> ExpertStream | None:
+    """Begin to load all experts, if it is already certain that they will be kept in the form that ``files`` gives."""
     store = open_expert_store(source, files)
+    total_bytes = sum(sizes[expert.layer] for expert in source.experts())
+    is_deferred = isinstance(files, DeferredFiles)
+    has_space = files.has_space_for_experts(total_bytes) if has_gpu else files.repays_copy(total_bytes)
+    if not are_experts_large(min(sizes), total_bytes) or not has_space:
+        return None
+    if not store.has_copies():
+        store.announce_copy(total_bytes)
 
-    def write(expert: ExpertId) -> None:
-        store.map(expert, sizes[expert.layer], partial(pack_experts, source, dtype, rounded))
+    def load(expert: ExpertId) -> Mapping[str, Matrix]:
+        return store.map(expert, sizes[expert.layer], partial(pack_experts, source, dtype, rounded))
 
-    pool = ThreadPoolExecutor(max(1, min(_PACKERS_MAX, cores() - 1)), thread_name_prefix="meshmoe-pack")
-    try:
-        total_bytes = sum(sizes[expert.layer] for expert in source.experts())
-        if are_experts_large(min(sizes), total_bytes) and not store.has_copies() and files.repays_copy(total_bytes):
-            store.announce_copy(total_bytes)
-            for expert in source.experts():
-                pool.submit(write, expert)
-        yield
-    finally:
-        pool.shutdown(cancel_futures=True)
+    return ExpertStream(source.experts(), load, may_use_ram=is_deferred)
 
 
 def recommended_sampling(generation_config: object) -> dict[str, float]:
@@ -292,7 +293,7 @@ def load_model(
         map_trunk: Whether the native backend maps the trunk from ``files``, as it always does beside a GPU, and
             if `PackedFiles.repays_copy`. Loading then takes RAM for one matrix at a time, both as stored and packed.
             Later loads do not read those matrices from the source, if `WeightSource.is_identified`.
-        has_all_experts: Whether all experts will be loaded next. If that writes packed copies, it begins meanwhile.
+        has_all_experts: Whether all experts will be loaded next. If they have packed files, that begins at once.
 
     Raises:
         CapacityError: The trunk cannot be mapped, and does not fit in RAM.
@@ -315,14 +316,12 @@ def load_model(
     trunk_files = place if may_be_native and (map_trunk or gpus or is_repaid) else None
     if trunk_files is not None:
         trunk_files.map_trunk_ahead()
-    with contextlib.ExitStack() as meanwhile:
-        if has_all_experts and place is not None:
-            meanwhile.enter_context(_packing_experts(source, place, dtype, rounded, sizes))
-        with start_phase("tokenizer"):
-            tokenizer = load_tokenizer(source.directory)
+    stream = None
+    if has_all_experts and place is not None:
+        stream = _stream_experts(source, place, dtype, rounded, sizes, has_gpu=bool(gpus))
+    with _closed_on_error(stream), _explaining_errors(source):
         trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
         layers = bind_experts(trunk.module)
-        meanwhile.enter_context(_explaining_errors(source))
         native = _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type, trunk_files, gpus)
         if native is None and trunk_files is not None:  # the transformers backend computes with the parameters
             require_ram(source.trunk_bytes - source.table_bytes)
@@ -332,15 +331,19 @@ def load_model(
         if native is None and kv_cache_type != "auto":
             raise CheckpointError(f"{source.origin}: only the native backend supports --kv-cache-type: omit it")
         modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
+        if gpus and (native is None or native.gpu_unsupported):
+            only_native = "GPUs compute only the model families of the native backend"
+            reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
+            gpus = ()
+            gpu_warning = _cpu_warning(GpuError(reason), insists=gpu_wanted)
+        if native is not None:
+            compile_for_trunk(gpus, native)
+        with start_phase("tokenizer"):  # It holds the GIL, which the compilers do not need.
+            tokenizer = load_tokenizer(source.directory)
     own = native or modules
     assert own is not None
     if native is not None and getattr(source.config, "ple_layer_ids", None):
         native.table.pad_token = _image_token(source, tokenizer)
-    if gpus and (native is None or native.gpu_unsupported):
-        only_native = "GPUs compute only the model families of the native backend"
-        reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
-        gpus = ()
-        gpu_warning = _cpu_warning(GpuError(reason), insists=gpu_wanted)
     drafter = None
     draft_warning = ""
     try:
@@ -380,7 +383,18 @@ def load_model(
         never=(_tokens(module, "suppress_tokens"), _tokens(module, "begin_suppress_tokens")),
         source=source,
         draft_warning=draft_warning,
+        stream=stream,
     )
+
+
+@contextlib.contextmanager
+def _closed_on_error(stream: ExpertStream | None) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        if stream is not None:
+            stream.close()
+        raise
 
 
 @contextlib.contextmanager
@@ -393,28 +407,6 @@ def _explaining_errors(source: WeightSource) -> Iterator[None]:
             f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
             "compare its config.json with the published one"
         ) from error
-
-
-def _compile_ahead(
-    gpus: Sequence[Device],
-    source: WeightSource,
-    dtype: torch.dtype,
-    rounded: Kind | None,
-    model: ModelTable,
-    layers: Sequence[LayerTable],
-) -> None:
-    """Begin to compile the kernels that are known before the trunk is packed."""
-    compiling = [gpu for gpu in gpus if isinstance(gpu, CudaGpu)]
-    if not compiling:
-        return
-    kinds = set[Kind]()
-    for layer in {_form_of(layer): layer for layer in source.layout.layers}.values():
-        gate, up, down, *_ = expert_shapes(source, layer.ordinal, stored_dtype(source, [layer], dtype))
-        kinds.update(packed_kind(matrix.scheme, rounded) for matrix in (gate, up, down) if matrix is not None)
-    for gpu in compiling:
-        with contextlib.suppress(GpuError):
-            sources = sources_of_shapes(model, layers, gpu.driver)
-            compile_ahead([*sources, PROBE_SOURCE, *map(source_of, sorted(kinds))], gpu.kind)
 
 
 def _image_token(source: WeightSource, tokenizer: Any) -> int:
@@ -446,7 +438,7 @@ def _native_model(
         return None
     try:
         kept = Kind.Q8_0 if kv_cache_type == "q8_0" else None
-        on_shapes = partial(_compile_ahead, gpus, source, dtype, _EXPERT_KINDS[weights])
+        on_shapes = partial(compile_for_shapes, gpus, source, dtype, _EXPERT_KINDS[weights])
         return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept, files, on_shapes)
     except ValueError as error:
         raise CheckpointError(f"{source.origin}: {error}") from error

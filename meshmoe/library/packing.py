@@ -66,3 +66,5 @@ def _pack(
             progress(_ACTIVITY, min(done_bytes, total_bytes), total_bytes)
     finally:
         pool.shutdown(cancel_futures=True)
+        if model.stream is not None:
+            model.stream.close()

@@ -28,6 +28,8 @@ def closed_on_error(weights: WeightSource) -> Iterator[None]:
 
 def close_loaded(model: LoadedModel) -> None:
     """Close what loading a model has opened: its draft model, and the lock that keeps its packed copy."""
+    if model.stream is not None:
+        model.stream.close()
     if model.files is not None:
         model.files.close()
     if model.draft_model is not None:
@@ -36,6 +38,8 @@ def close_loaded(model: LoadedModel) -> None:
 
 def unmap_weights(model: LoadedModel) -> None:
     """Unmap a model and its drafters once its engine has stopped. Touching their weights afterwards would crash."""
+    if model.stream is not None:
+        model.stream.close()
     if model.files is not None:
         model.files.unmap()
     if model.draft_model is not None:

@@ -15,7 +15,6 @@ from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.loading.loading_ahead import ExpertsAhead
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.forms import Conditions, Form, form_of
 
@@ -54,11 +53,6 @@ def conditions_of(
     )
 
 
-def announce_packed_copy(model: LoadedModel, files: ExpertStore) -> None:
-    """Tell the user what a packed copy of the model's files will cost."""
-    files.announce_copy(sum(model.expert_bytes[expert.layer] for expert in model.experts))
-
-
 class Intake(Protocol):
     """Gets a resident expert's weights again; see `meshmoe.sharing.weights.unit_intake.ExpertIntake`."""
 
@@ -71,7 +65,6 @@ class Reloader:
 
     Attributes:
         conditions: What decides the forms now.
-        ahead: The experts that were mapped before custody began, if any were.
     """
 
     def __init__(
@@ -88,7 +81,6 @@ class Reloader:
         self._files = files
         self._pool = pool
         self.conditions = conditions
-        self.ahead: ExpertsAhead | None = None
         self._is_computing = is_computing
         self._has_needs = has_needs
         self._forms: dict[ExpertId, Form] = {}
@@ -98,8 +90,8 @@ class Reloader:
 
     def plan(self, wanted: ExpertSet) -> None:
         """Take note of the experts that a new plan gives to this node."""
-        if self.ahead is not None:
-            self.ahead.stop(wanted)
+        if self._model.stream is not None:
+            self._model.stream.keep(wanted)
         before = self.conditions
         layers = wanted.layers()
         counts = tuple(layers.get(layer, 0).bit_count() for layer in range(len(before.packed_bytes)))
@@ -124,10 +116,8 @@ class Reloader:
     def load(self, expert: ExpertId) -> Expert:
         """Load an expert in its form, on any thread. Raises as `LoadedModel.load_expert`."""
         form = self._form_for(expert)
-        weights = None if self.ahead is None else self.ahead.take(expert)
-        if weights is None or form is not Form.MAPPED:
-            source = self._files.source
-            weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
+        source = self._files.source
+        weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
         if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
             weights.up.touch_pages()
         self._forms[expert] = form
@@ -179,8 +169,8 @@ class Reloader:
     def announce_copy(self) -> None:
         """Tell the user what a packed copy of the model's files will cost, unless it has been begun. Blocks."""
         is_copied = form_of(0, self.conditions) is Form.MAPPED and not self._files.is_from_peers
-        if is_copied and not self._files.has_copies():
-            announce_packed_copy(self._model, self._files)
+        if is_copied and self._model.stream is None and not self._files.has_copies():  # A stream has announced it.
+            self._files.announce_copy(sum(self._model.expert_bytes[expert.layer] for expert in self._model.experts))
 
     def drop_unused_copies(self) -> bool:
         """Delete the packed copies that the plan does without. Returns False if that must wait for another node.

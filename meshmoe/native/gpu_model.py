@@ -272,6 +272,11 @@ class GpuModel:
         library().meshmoe_gpu_finish_uploads(self.address)
         self._check()
 
+    def finish_filling(self) -> None:
+        """Like `finish_uploads`, but on several cores, for the time between two passes. Raises `GpuError`."""
+        library().meshmoe_gpu_finish_filling(self.address)
+        self._check()
+
     def evict(self, layer: int, index: int) -> None:
         """Remove an expert that has arrived. Its memory stays allocated for the next one, until `trim`."""
         locked_library().meshmoe_gpu_evict(self.address, layer, index)

@@ -353,6 +353,7 @@ class DeferredFiles(PackedFiles):
         super().__init__(root, model, digest, rounding)
         self._open_real = partial(PackedFiles, root, model, rounding=rounding)
         self._kept = dict[str, Mapping[str, Matrix]]()
+        self._written: PackedFiles | None = None
 
     def load(self, name: str, size_bytes: int, make: Callable[[], Mapping[str, Matrix]]) -> Mapping[str, Matrix]:
         """See `PackedFiles`."""
@@ -383,10 +384,29 @@ class DeferredFiles(PackedFiles):
 
     def write(self, digest: str, check: Callable[[], None]) -> None:
         """Write the files under the real digest. ``check`` is called before each, and may raise. Raises `OSError`."""
-        with contextlib.closing(self._open_real(digest)) as real:
-            for name, matrices in list(self._kept.items()):
-                check()
-                real.load(name, _size_bytes(matrices), partial(dict, matrices))
+        self._written = self._open_real(digest)
+        for name, matrices in list(self._kept.items()):
+            check()
+            self._written.load(name, _size_bytes(matrices), partial(dict, matrices))
+
+    def map_experts(self) -> None:
+        """From now on, return the experts from the files that `write` has made."""
+        assert self._written is not None
+        self.forget_parts()
+        for name in list(self._kept):
+            if not name.startswith(TRUNK_PREFIX):
+                self._kept[name] = self._written.find(name) or self._kept[name]
+
+    def unmap(self) -> None:
+        """See `PackedFiles`."""
+        if self._written is not None:
+            self._written.unmap()
+
+    def close(self) -> None:
+        """See `PackedFiles`."""
+        super().close()
+        if self._written is not None:
+            self._written.close()
 
     def _open_directory(self) -> None:
         self.root.mkdir(parents=True, exist_ok=True)

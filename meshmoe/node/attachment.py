@@ -6,6 +6,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -42,6 +43,7 @@ from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.memory import MemoryDriver
 from meshmoe.sharing.weights.rechecks import DamagedTrunkError
 from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.offers import gpus_of
 from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.context import LastContext
@@ -274,7 +276,11 @@ class _MeshLoader:
         node = self._node
         await self._make_room()
         await trio.to_thread.run_sync(node.custody_file.change_to, self._attachment.key.digest)
-        return await trio.to_thread.run_sync(load_for_node, node.settings, self._source)
+        is_alone = not node.settings.peers and not self._network.membership.present() and self._source.store is None
+        # A CPU serves early instead, and loads the experts of its requests first.
+        has_all = is_alone and bool(await trio.to_thread.run_sync(gpus_of, node.settings))
+        loading = partial(load_for_node, node.settings, self._source, has_all_experts=has_all)
+        return await trio.to_thread.run_sync(loading)
 
     async def _make_room(self) -> None:
         """Close the models whose memory it needs. Those that its KV cache has given way to before may stay."""

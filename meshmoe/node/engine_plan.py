@@ -27,8 +27,7 @@ from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of_loaded
 from meshmoe.loading.closing import unmap_weights
-from meshmoe.loading.loading_ahead import ExpertsAhead
-from meshmoe.loading.reloader import Reloader, announce_packed_copy, conditions_of
+from meshmoe.loading.reloader import Reloader, conditions_of
 from meshmoe.loading.source import ModelSource
 from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
@@ -60,13 +59,11 @@ class OpenEngine(NamedTuple):
         engine: The engine.
         conditions: What decides the experts' forms.
         scores: The file of their scores, which the caller runs.
-        ahead: Maps them meanwhile, if that is worth it.
     """
 
     engine: Engine
     conditions: Conditions
     scores: ExpertScoresFile
-    ahead: ExpertsAhead | None
 
 
 @dataclass(slots=True)
@@ -86,7 +83,6 @@ class EnginePlan:
         pool: Its resident experts, of which there are none yet.
         client: Calls the experts of peers, if the model is shared.
         passes_on: Whether it also sends them layers.
-        is_alone: Whether this node will hold all experts.
         engine: The engine, once `open` has started it.
     """
 
@@ -102,21 +98,18 @@ class EnginePlan:
     pool: ExpertPool
     client: Client | None = None
     passes_on: bool = False
-    is_alone: bool = True
     engine: Engine | None = None
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[OpenEngine]:
         """Keep the engine running for the duration of the block, and free its VRAM and its mappings afterwards."""
         client = self.client
-        async with AsyncExitStack() as closing, trio.open_nursery() as nursery:
-            ahead = await self._load_ahead(nursery) if self.is_alone else None
+        async with AsyncExitStack() as closing:
             remote_layers = client if self.passes_on else None
             async with open_engine(self.model, self.pool, client, self.limits, remote_layers=remote_layers) as engine:
                 self.engine = engine
                 closing.push_async_callback(self._release, engine)
-                yield OpenEngine(engine, *await self._start(engine), ahead)
-            nursery.cancel_scope.cancel()
+                yield OpenEngine(engine, *await self._start(engine))
 
     async def _release(self, engine: Engine) -> None:
         if engine.compute.is_left_behind:
@@ -127,16 +120,6 @@ class EnginePlan:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(backend.leave_gpus())
         unmap_weights(self.model)
-
-    async def _load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
-        """Map all experts while a GPU's engine starts, on a node that will hold all of them."""
-        if not self.model.gpus or not self.maps or self.files.is_from_peers:
-            return None
-        if not await trio.to_thread.run_sync(self.files.has_copies):
-            announce_packed_copy(self.model, self.files)
-        ahead = ExpertsAhead(self.model, self.files)
-        nursery.start_soon(ahead.run)
-        return ahead
 
     async def _start(self, engine: Engine) -> tuple[Conditions, ExpertScoresFile]:
         """Prepare a new engine for its experts, and take the GPUs that it has failed to start on out of `offer`."""

@@ -14,7 +14,6 @@ import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.expert_sets import ExpertSet
-from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import is_memory_limited, memory
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
@@ -34,7 +33,7 @@ from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.rates import MeasuredRates
 from meshmoe.node.measure.speed_watch import DiskWatch
 from meshmoe.node.measure.speeds import SpeedSource
-from meshmoe.node.measure.warm_up import warm_up
+from meshmoe.node.measure.warm_up import upload_weights, warm_up
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
 from meshmoe.node.serving.account import Usage
@@ -83,7 +82,7 @@ class Worker:
         relay_links: The connections of the C relay; None if all calls go through Python.
         maps_experts: Whether experts are mapped from files, so that the node can hold more than fits in memory.
         mtp_digest: The digest of the MTP layer that this node offers to peers, if any.
-        warm: Whether the GPU warm-up has finished.
+        warm: Whether the GPUs have their weights.
         kv: Exchanges KV blocks with peers; None on the transformers backend, which has no prefix caching.
         groups: Forms and dissolves this node's group.
         spares: Limits the unused experts on disk; None unless the weights came from peers.
@@ -136,7 +135,7 @@ class Worker:
         )
 
     async def run(self, on_warm: Callable[[], None]) -> None:
-        """Work until cancelled. ``on_warm`` is called when the warm-up has finished."""
+        """Work until cancelled. ``on_warm`` is called when the GPUs have their weights."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.hub
@@ -185,11 +184,11 @@ class Worker:
             with trio.move_on_after(1.0):
                 await self.placement.peers.wait_changed()
             await trio.sleep(PAUSE_S)
-        with start_phase("warm-up"):
-            await warm_up(self.engine)
-        await self.rates.measure_gpu_prefill()
+        await upload_weights(self.engine)
         self.warm = True
         on_warm()
+        await warm_up(self.engine)
+        await self.rates.measure_gpu_prefill()
 
     def should_delay(self, experts: ExpertSet) -> bool:
         """Return whether a batch of experts, or without any another unit, must yield to inference on its way."""
@@ -274,7 +273,6 @@ def connect_engine(plan: EnginePlan, network: Network, node_run: NodeRun, nurser
     plan.client.on_slow_link = network.peers.rates.doubt
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     plan.passes_on = settings.spans and plan.model.divisible and not settings.spot_check
-    plan.is_alone = not settings.peers and not network.membership.present()
 
 
 async def create_worker(
@@ -303,7 +301,6 @@ async def create_worker(
     custody = CustodyDriver(
         network, source, model, pool, file, node_run, conditions=opened.conditions, is_computing=engine.is_computing
     )
-    custody.reloader.ahead = opened.ahead
     if maps:
         client.on_lacking = custody.need
     plan.track_weights(serving.account, engine, sizing, custody.reloader, has_budget=False)

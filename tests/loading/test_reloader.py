@@ -21,6 +21,8 @@ DOWNLOAD = Conditions("download", "auto", False, True, (10, 10), (5, 7), capacit
 class Node:
     """Plays the model, its files and the intake."""
 
+    stream = None
+
     def __init__(self, conditions, *, is_computing=False):
         self.experts = EXPERTS
         self.source = None

@@ -35,7 +35,8 @@ def test_the_limit_on_the_number_of_allocations_is_a_lack_of_memory(monkeypatch)
 
 
 def test_a_node_on_unified_memory_maps_its_trunk_and_reports_its_carve_out(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.measure.warm_up.WARM_UP_S", 0)
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.UPLOAD_S_MAX", 0)
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.IDLE_S", 1e6)
     monkeypatch.setattr(packed_files, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr(system, "gpu_carve_out_bytes", lambda *_: 64 << 20)
     gpu = open_gpus(required=True)[0]

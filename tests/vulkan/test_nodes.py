@@ -27,7 +27,7 @@ DEVICE_LOST = -4
 # A node's warm-up takes minutes on a software renderer.
 WITHOUT_WARM_UP = (
     "import sys; from meshmoe.cli.main import main; from meshmoe.node.measure import warm_up;"
-    "warm_up.WARM_UP_S = 0; del sys.argv[1:4]; main()"
+    "warm_up.UPLOAD_S_MAX = 0; warm_up.IDLE_S = 1e6; del sys.argv[1:4]; main()"
 )
 
 
@@ -57,7 +57,8 @@ class FailingDriver:
 
 @pytest.fixture(autouse=True)
 def _without_warm_up(monkeypatch):
-    monkeypatch.setattr("meshmoe.node.measure.warm_up.WARM_UP_S", 0)
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.UPLOAD_S_MAX", 0)
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.IDLE_S", 1e6)
 
 
 @pytest.fixture(scope="module")

@@ -169,15 +169,17 @@ class ExpertPool:
 class Expert:
     """The packed matrices of one routed expert. The C library computes them for every model family.
 
-    ``gate`` is None for an ungated expert. ``table`` describes the matrices to the C library.
+    ``gate`` is None for an ungated expert. ``table`` describes the matrices to the C library. ``content`` is the same
+    object only in experts that are known to have the same bytes.
     """
 
-    __slots__ = ("down", "gate", "size_bytes", "table", "up")
+    __slots__ = ("content", "down", "gate", "size_bytes", "table", "up")
 
     def __init__(self, gate: Matrix | None, up: Matrix, down: Matrix) -> None:
         self.gate = gate
         self.up = up
         self.down = down
+        self.content = object()
         self.table = ExpertTable(up=up.table, down=down.table)
         if gate is not None:
             self.table.gate = gate.table

@@ -4,7 +4,8 @@ Both take longer than the rest of the load. The weights are packed into RAM inst
 the rest follows at a low priority once the first response is out. The packed bytes are the same, and so are the tokens.
 Prompts are saved to disk only under the real digest.
 
-A model that must be paged or goes to a GPU needs its files at once, and a shared one its digest.
+Beside a GPU, the experts' RAM is freed once they have files. A model that does not fit in RAM, or goes to a GPU that
+shares the RAM, needs its files at once, and a shared one its digest.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.core.system import system
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.disk import KvFiles
 from meshmoe.library.removal import note_custody
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.store.forms import may_write_files
 from meshmoe.native.packed_files import DeferredFiles
 from meshmoe.node.engine_plan import EnginePlan, kv_disk_of
 from meshmoe.node.served_model import ServedModel
@@ -39,10 +42,15 @@ _BUSY_S_MAX = 30.0
 """The work begins when the model has been idle for the first of these times, or else after the second."""
 
 
-def answers_first(checkpoint: Checkpoint, needs: ModelNeeds, settings: NodeSettings) -> bool:
-    """Return whether a model for which there is enough RAM is loaded this way. Blocks."""
-    is_large = needs.trunk_bytes + needs.expert_bytes >= _MODEL_BYTES_MIN
-    return is_large and not checkpoint.recall_manifest(settings.cache_dir) and not gpus_of(settings)
+def first_use_bytes(checkpoint: Checkpoint, needs: ModelNeeds, settings: NodeSettings) -> int | None:
+    """Return the RAM that loading a model this way takes beyond the usual; None if that does not apply. Blocks."""
+    weight_bytes = needs.trunk_bytes + needs.expert_bytes
+    if weight_bytes < _MODEL_BYTES_MIN or checkpoint.recall_manifest(settings.cache_dir):
+        return None
+    gpus = gpus_of(settings)
+    if any(gpu.integrated for gpu in gpus):
+        return None
+    return weight_bytes if gpus and may_write_files(settings.packed_copy, is_from_peers=False) else 0
 
 
 class FirstUse:
@@ -68,6 +76,8 @@ class FirstUse:
             await self._save_prompts(digest)
             if isinstance(files := self._plan.model.files, DeferredFiles):
                 await self._in_background(lambda: files.write(digest, self._require_running))
+                if self._engine.backend.gpu is not None:
+                    await self._map_experts(files)
         except (MeshmoeError, OSError) as error:
             logger.warning("%s will be slow to load again, and saves no prompts: %s", self._plan.source.name, error)
         self._model.is_hashed = True
@@ -93,6 +103,22 @@ class FirstUse:
             vision.kept = kept
         if kept is not None and isinstance(files, KvFiles):
             await files.identify(kept)
+
+    async def _map_experts(self, files: DeferredFiles) -> None:
+        """Exchange the experts in RAM for their files. The GPUs keep their copies."""
+        plan = self._plan
+
+        def exchange() -> None:
+            files.map_experts()
+            for expert, before in plan.pool.weights().items():
+                self._require_running()
+                mapped = plan.model.load_expert(plan.files.source, expert)
+                mapped.content = before.content
+                plan.pool.replace(expert, mapped)
+
+        await self._in_background(exchange)
+        if isinstance(backend := self._engine.backend, NativeBackend):  # It holds the earlier ones until it refreshes.
+            self._engine.compute.job_loop.tell(lambda _: backend.refresh(), None)
 
     def _require_running(self) -> None:
         if self._is_stopped:

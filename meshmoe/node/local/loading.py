@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["gguf"]
+
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, suppress
@@ -46,8 +48,8 @@ from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import are_experts_large
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry, Weights, modelfile_of
-from meshmoe.node.local.first_use import FirstUse, answers_first
-from meshmoe.node.measure.warm_up import warm_up
+from meshmoe.node.local.first_use import FirstUse, first_use_bytes
+from meshmoe.node.measure.warm_up import upload_weights, warm_up
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.account import Usage
 from meshmoe.node.serving.leases import grammar_bytes, overhead_bytes
@@ -202,8 +204,7 @@ class _LoneLoader:
         async with make_room(settings, needs, self._runner) as self._wanted_bytes:
             total_bytes = self._wanted_bytes + self._other_bytes
             self._spare_bytes = await self._runner.reserve(total_bytes, least_bytes=self._least_bytes(self._can_page))
-            fits = self._spare_bytes >= 0
-            is_provisional = fits and await trio.to_thread.run_sync(answers_first, checkpoint, needs, settings)
+            is_provisional = await self._reserve_for_first_use(checkpoint)
             self._source = await open_checkpoint(
                 path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
             )
@@ -212,6 +213,19 @@ class _LoneLoader:
                     note_custody, path, settings.state_dir, self._source.manifest.model_digest
                 )
             return await trio.to_thread.run_sync(_load_on_any_device, settings, self._source, abandon_on_cancel=True)
+
+    async def _reserve_for_first_use(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the model answers before it is hashed. Beside a GPU, that takes more RAM for a while."""
+        if self._spare_bytes < 0:
+            return False
+        settings = self._settings
+        added_bytes = await trio.to_thread.run_sync(first_use_bytes, checkpoint, self._needs, settings)
+        if added_bytes is None or added_bytes > self._spare_bytes:
+            return False
+        if added_bytes:
+            self._wanted_bytes += added_bytes
+            self._spare_bytes = await self._runner.reserve(self._wanted_bytes + self._other_bytes)
+        return True
 
     def _least_bytes(self, can_page: bool) -> int:
         least_bytes = resident_bytes(self._needs, self._settings.context_tokens, can_page=can_page)
@@ -247,16 +261,16 @@ class _LoneLoader:
         if self._can_page and not plan.maps and self._spare_bytes < 0:  # The disk has no space for the packed experts.
             await runner.reserve(self._least_bytes(can_page=False))
         loader = Reloader(plan.model, plan.files, plan.pool, opened.conditions, engine.is_computing)
-        loader.ahead = opened.ahead
         await _load_experts(plan, loader)
         assert runner.kv_cache is not None
         plan.track_weights(runner.account, engine, runner.kv_cache, loader, has_budget=self._has_budget)
-        await warm_up(engine)
+        await upload_weights(engine)
         guard = plan.damage_guard(engine)
         checks = FileChecks(plan.files, plan.pool, None, engine, guard, _raise_damage, _never_fetched)
         first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(checks.run)
+            nursery.start_soon(warm_up, engine)
             if first_use is not None:
                 nursery.start_soon(first_use.run)
             yield

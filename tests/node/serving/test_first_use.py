@@ -1,6 +1,7 @@
 """A model answers before it is hashed and its packed copy is written, with the same tokens as afterwards."""
 
 import os
+import shutil
 
 import pytest
 import torch
@@ -9,9 +10,11 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import PACKED
 from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.formats.tensors import TensorFiles
 from meshmoe.native import packed_files
 from meshmoe.native.matrix import pack, plain_matrix
 from meshmoe.node.local import first_use
+from tests.emulated_gpu.device import EmulatedGpu
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, tokens_of
@@ -33,8 +36,8 @@ def hashed(monkeypatch):
     return calls
 
 
-async def start(mesh, path):
-    node = await mesh.add("a", None, 1.0, no_model=True, local_models=(path,), kv_disk_bytes=1 << 30)
+async def start(mesh, path, **settings):
+    node = await mesh.add("a", None, 1.0, no_model=True, local_models=(path,), kv_disk_bytes=1 << 30, **settings)
     return node, await client_of(node, mesh)
 
 
@@ -77,6 +80,49 @@ async def test_the_first_prompt_is_saved_once_the_digest_is_known(tmp_path, hash
         again = await complete(client, "m", prompt=PROMPT)
         assert tokens_of(again) == first
         assert again.json()["usage"]["prompt_tokens_details"]["cached_tokens"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
+@in_trio
+async def test_a_gpu_answers_first_too_and_keeps_its_experts_when_they_get_files(tmp_path, hashed, monkeypatch):
+    gpu = EmulatedGpu()
+    monkeypatch.setattr("meshmoe.engine.loaded_model.open_gpus", lambda _: [gpu])
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.IDLE_S", 1e6)
+    monkeypatch.setattr(first_use, "_IDLE_S", 1e6)
+    monkeypatch.setattr(first_use, "_BUSY_S_MAX", 1e6)
+    works = []
+    run = first_use.FirstUse.run
+    monkeypatch.setattr(first_use.FirstUse, "run", lambda work: works.append(work) or run(work))
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=2)
+    async with open_test_mesh(tmp_path) as mesh:
+        node, client = await start(mesh, path, device="auto")
+        first = tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
+        (model,) = node.models.table.loaded.values()
+        engine = model.engine
+        assert engine.backend.gpu.experts == len(engine.model.experts)
+        assert (hashed, list((tmp_path / "cache" / PACKED).iterdir())) == ([], [])
+        gpu.watch(engine.pool.get(engine.model.experts[0]).up.table.panels)
+        before = engine.pool.weights()
+        await works[0].finish()
+        assert all(weights.up.mapped_range for weights in engine.pool.weights().values())
+        assert tokens_of(await complete(client, "m", prompt=PROMPT[:3])) == first
+        assert (engine.backend.gpu.experts, gpu.count("sent")) == (len(before), 0)
+
+
+@in_trio
+async def test_no_weight_is_read_twice_before_the_first_token(tmp_path, hashed, monkeypatch):
+    monkeypatch.setattr(first_use, "_IDLE_S", 1e6)
+    monkeypatch.setattr(first_use, "_BUSY_S_MAX", 1e6)
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0")
+    weight_bytes = sum(spec.size_bytes for spec in Checkpoint.open(path).files.tensors.values())
+    sizes = []
+    read = TensorFiles.read_into
+    monkeypatch.setattr(TensorFiles, "read_into", lambda *given: sizes.append(len(given[3])) or read(*given))
+    async with open_test_mesh(tmp_path) as mesh:
+        _, client = await start(mesh, path)
+        tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
+        assert sum(sizes) == weight_bytes
 
 
 def test_a_file_that_changes_before_it_is_hashed_gets_no_digest(tmp_path):

@@ -32,6 +32,7 @@ from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.memory.division import expert_memory_bytes
 from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
@@ -294,3 +295,22 @@ def test_auto_uses_an_integrated_nvidia_gpu_unless_there_is_a_discrete_one(monke
     for found, used in (([spark], spark), ([spark, discrete], discrete)):
         monkeypatch.setattr(loaded_model, "open_gpus", lambda _, found=found: found)
         assert loaded_model._open_gpus("auto") == [used]
+
+
+@pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
+def test_filling_a_gpu_waits_as_often_for_many_experts_as_for_few(tmp_path):
+    waits = []
+    for count in (8, 256):
+        path = make_tiny_checkpoint("qwen3_moe", tmp_path / str(count), changes={"num_experts": count})
+        checkpoint = Checkpoint.open(path)
+        model = load_model(checkpoint)
+        gpu = EmulatedGpu()
+        pool = pool_of(checkpoint, model, model.experts)
+        residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, gpu))
+        before = gpu.count("waits")
+        while len(residents.placed) < len(model.experts):
+            residents.refresh()
+        assert residents.gpus[0].experts.inside.sum() == count * len(model.layers)
+        waits.append(gpu.count("waits") - before)
+        residents.close()
+    assert waits[0] == waits[1]

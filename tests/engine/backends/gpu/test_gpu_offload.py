@@ -259,6 +259,8 @@ def test_experts_stay_pinned_only_while_that_is_safe(qwen, monkeypatch):
 def test_filling_stops_at_its_time_limit_and_continues_at_the_next_refresh(qwen, monkeypatch):
     model, pool = qwen
     seconds = count()
+    monkeypatch.setattr(vram, "_TIMED_COPIES", 0)
+    monkeypatch.setattr(vram, "_BATCH_EXPERTS_MAX", 2)
     monkeypatch.setattr(vram, "perf_counter", lambda: next(seconds))
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.perf_counter", lambda: next(seconds))
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu._FILL_S", 0.5)
@@ -267,7 +269,7 @@ def test_filling_stops_at_its_time_limit_and_continues_at_the_next_refresh(qwen,
         assert not residents.placed
         monkeypatch.setattr("meshmoe.engine.backends.native.gpu._FILL_S", 3.5)
         assert fill(residents)
-        assert len(residents.placed) == 3
+        assert len(residents.placed) == 3 * 2
         while fill(residents):
             pass
         assert len(residents.placed) == len(model.experts)

@@ -28,6 +28,13 @@ from meshmoe.native.gpu_model import GpuModel
 _KEPT_PER_STEP = 0.95
 """The weight of the earlier steps in the measured speeds."""
 
+_TIMED_COPIES = 8
+"""A GPU's first experts are copied one by one, which measures its bus."""
+
+_BATCH_BYTES = 256 << 20
+_BATCH_EXPERTS_MAX = 512
+"""Free VRAM is filled in batches of this size, which take a few tens of milliseconds and fit in the GPU's queue."""
+
 
 class _Upload(NamedTuple):
     """An entry of the GPU's queue. ``expert`` is None if the weights are only paged in."""
@@ -100,6 +107,7 @@ class VramExperts:
         self._queue = deque[_Upload]()
         self._queued_bytes = 0
         self._arrived = 0
+        self._timed_copies = 0
         self._meter = _SpeedMeter(gpu)
         gpu.in_use.append(self._queue)
 
@@ -129,7 +137,7 @@ class VramExperts:
 
         An expert whose weights were replaced is uploaded again, because the earlier ones may have been damaged.
         """
-        stale = [expert for expert in self.placed if kept.get(expert) is not self._kept[expert]]
+        stale = [one for one in self.placed if one not in kept or kept[one].content is not self._kept[one].content]
         if stale:
             self.finish_uploads()
             self._evict(stale)
@@ -152,17 +160,29 @@ class VramExperts:
         self._waiting = self._by_score(self._outside) if has_room else []
 
     def fill(self, till_s: float) -> None:
-        """Copy experts to free VRAM, and wait for each, until the ``perf_counter()`` time ``till_s``."""
-        if self._waiting:
+        """Copy experts to free VRAM, a batch at a time, until the ``perf_counter()`` time ``till_s``."""
+        while self._waiting and perf_counter() < till_s:
             self.finish_uploads()
-        while perf_counter() < till_s and (expert := self._next_waiting()) is not None:
-            weights = self._kept[expert]
-            size_bytes = self._gpu.place(self._layers[expert.layer], expert.index, weights.table)
-            if not size_bytes:
-                self._waiting.clear()
-                return
-            self._give_vram(expert, size_bytes)
-            self._note_arrival(expert, weights)
+            while self._timed_copies < _TIMED_COPIES and (expert := self._next_waiting()) is not None:
+                self._copy_and_time(expert)
+            while self._has_room_in_batch() and (expert := self._next_waiting()) is not None:
+                if not self._begin_upload(expert):
+                    self._waiting.clear()
+            self._gpu.finish_filling()
+            self._collect()
+
+    def _has_room_in_batch(self) -> bool:
+        return len(self._queue) < _BATCH_EXPERTS_MAX and self._queued_bytes < _BATCH_BYTES
+
+    def _copy_and_time(self, expert: ExpertId) -> None:
+        weights = self._kept[expert]
+        size_bytes = self._gpu.place(self._layers[expert.layer], expert.index, weights.table)
+        if not size_bytes:
+            self._waiting.clear()
+            return
+        self._timed_copies += 1
+        self._give_vram(expert, size_bytes)
+        self._note_arrival(expert, weights)
 
     def follow(self, policy: ExpertPolicy) -> None:
         """After a pass, queue the uploads that the policy wants, and then those that fill free VRAM."""
@@ -244,17 +264,22 @@ class VramExperts:
         return self.used_bytes + size_bytes <= self.room_bytes
 
     def _upload(self, expert: ExpertId) -> bool:
-        """Queue an expert, and return whether that was possible."""
+        """Queue an expert if it fits, and return whether that was possible."""
         if not self._fits(expert):
             return False
+        if self._begin_upload(expert):
+            return True
+        # It has another format than its layer, or VRAM or the queue is full. Each try would evict an expert.
+        self._outside[expert.layer, expert.index] = False
+        self._refused.append(expert)
+        return False
+
+    def _begin_upload(self, expert: ExpertId) -> bool:
         weights = self._kept[expert]
         size_bytes = self._gpu.upload(self._layers[expert.layer], expert.index, weights.table)
         if size_bytes:
             self._give_vram(expert, size_bytes)
             self._enqueue(_Upload(expert, weights))
-        else:  # It has another format than its layer, or VRAM or the queue is full. Each try would evict an expert.
-            self._outside[expert.layer, expert.index] = False
-            self._refused.append(expert)
         return size_bytes > 0
 
     def _page_in(self, experts: Iterable[ExpertId]) -> None:

@@ -7,11 +7,14 @@
  *     sent      The compute thread has issued the copy on the upload stream, at a moment when it waits for the GPU.
  *     copied    The copy has ended. The next pass enters the expert in its table; until then, the CPU computes it.
  *
+ * One thread stages beside the passes. While free VRAM is filled between two passes, several do, because one copies
+ * far less than the bus carries.
+ *
  * Only the compute thread calls the driver, so uploads cannot disturb the recording of a graph. */
 #pragma once
 #include "gpu_host/offload/experts.h"
 
-enum { UPLOADS_MAX = 512, STAGES_MAX = 8, STAGES_BYTES_MAX = 64 << 20 };
+enum { UPLOADS_MAX = 512, STAGERS_MAX = 4, STAGES_MAX = 8, STAGES_BYTES_MAX = 64 << 20 };
 
 typedef struct {
     const Expert *expert;
@@ -19,22 +22,26 @@ typedef struct {
     int32_t layer;
     int32_t number;
     int32_t is_direct; /* whether it is sent without a staging buffer */
+    int32_t is_staged;
 } Upload;
 
 typedef struct Uploads {
     Upload queue[UPLOADS_MAX];
-    /* How many uploads have passed each step. The thread reads the first two, and writes the third, under the lock. */
+    /* How many uploads have passed each step. The threads read the first two, and write the next two, under the
+     * lock. */
     int64_t queued;
     int64_t copied;
+    int64_t begun; /* taken by a thread */
     int64_t staged;
     int64_t sent;
     uint8_t *stages; /* upload n has buffer and event n % stage_count */
     int64_t stage_bytes;
     int32_t stage_count;
-    int32_t has_thread;
+    int32_t thread_count;
+    int32_t is_filling;
     int32_t is_closing;
     void *events[STAGES_MAX];
-    pthread_t thread;
+    pthread_t threads[STAGERS_MAX];
     pthread_mutex_t lock;
     pthread_cond_t changed;
 } Uploads;
@@ -72,15 +79,20 @@ static void *run_stager(void *of) {
     refuse_throttling();
     pthread_mutex_lock(&u->lock);
     while (!u->is_closing) {
-        const int64_t n = u->staged;
-        if (n == u->queued || n - u->copied >= u->stage_count) {
+        const int64_t n = u->begun;
+        if (n == u->queued || n - u->copied >= u->stage_count || (n > u->staged && !u->is_filling)) {
             pthread_cond_wait(&u->changed, &u->lock);
             continue;
         }
+        u->begun++;
         pthread_mutex_unlock(&u->lock);
         stage_upload(u, n);
-        advance(u, &u->staged);
         pthread_mutex_lock(&u->lock);
+        upload_at(u, n)->is_staged = 1;
+        while (u->staged < u->begun && upload_at(u, u->staged)->is_staged) {
+            u->staged++;
+        }
+        pthread_cond_broadcast(&u->changed);
     }
     pthread_mutex_unlock(&u->lock);
     return 0;
@@ -96,7 +108,7 @@ static int64_t largest_expert_bytes(const Gpu *c) {
 }
 /* Enlarge the staging buffers for the largest expert. Without a thread or pinned memory, all uploads are direct. */
 static void fit_stages(Gpu *c, Uploads *u) {
-    if (u->copied < u->queued || !u->has_thread) {
+    if (u->copied < u->queued || !u->thread_count) {
         return;
     }
     const int64_t largest = largest_expert_bytes(c);
@@ -113,7 +125,9 @@ static Uploads *open_uploads(Gpu *c) {
     u->stage_count = STAGES_MAX;
     pthread_mutex_init(&u->lock, 0);
     pthread_cond_init(&u->changed, 0);
-    u->has_thread = !start_thread(&u->thread, run_stager, u);
+    while (u->thread_count < STAGERS_MAX && !start_thread(u->threads + u->thread_count, run_stager, u)) {
+        u->thread_count++;
+    }
     return u;
 }
 static void close_uploads(Gpu *c) {
@@ -125,8 +139,8 @@ static void close_uploads(Gpu *c) {
     u->is_closing = 1;
     pthread_mutex_unlock(&u->lock);
     pthread_cond_broadcast(&u->changed);
-    if (u->has_thread) {
-        pthread_join(u->thread, 0);
+    for (int i = 0; i < u->thread_count; i++) {
+        pthread_join(u->threads[i], 0);
     }
     c->driver.wait(c->driver.upload_stream);
     drop_events(c, u->events, STAGES_MAX);
@@ -178,7 +192,7 @@ static void pump_uploads(Gpu *c) {
     while (u->copied < u->sent && !c->error && is_copied(c, u, 0)) {
         advance(u, &u->copied);
     }
-    const int64_t staged = count_under_lock(u, u->has_thread ? &u->staged : &u->queued);
+    const int64_t staged = count_under_lock(u, u->thread_count ? &u->staged : &u->queued);
     while (u->sent < staged && u->sent - u->copied < u->stage_count && !c->error) {
         send_upload(c, u);
     }
@@ -199,16 +213,36 @@ void meshmoe_gpu_finish_uploads(Gpu *c) {
     TRY(c->driver.enter(c->driver.context));
     while (u && u->copied < u->queued && !c->error) {
         pthread_mutex_lock(&u->lock);
-        while (u->has_thread && u->staged == u->copied) {
+        while (u->thread_count && u->staged == u->copied) {
             pthread_cond_wait(&u->changed, &u->lock);
         }
         pthread_mutex_unlock(&u->lock);
+        const int64_t steps = u->sent + u->copied;
         pump_uploads(c);
-        if (u->copied < u->sent && !c->error && is_copied(c, u, 1)) {
+        const int is_gpu_behind = steps == u->sent + u->copied && u->copied < u->sent;
+        if (is_gpu_behind && !c->error && is_copied(c, u, 1)) {
             advance(u, &u->copied);
         }
     }
     enter_arrivals(c);
+}
+static void set_filling(Uploads *u, int is_filling) {
+    pthread_mutex_lock(&u->lock);
+    u->is_filling = is_filling;
+    pthread_mutex_unlock(&u->lock);
+    pthread_cond_broadcast(&u->changed);
+}
+/* Finish the uploads with all threads, and let the next pass count on the layers that have become complete. */
+void meshmoe_gpu_finish_filling(Gpu *c) {
+    if (!c->uploads) {
+        return;
+    }
+    set_filling(c->uploads, 1);
+    meshmoe_gpu_finish_uploads(c);
+    set_filling(c->uploads, 0);
+    for (int at = 0; at < c->model->layer_count; at++) {
+        expect_experts(c, at, 0);
+    }
 }
 /* Bring the GPU's tables up to date, before a call launches its first kernel. */
 static void update_tables(Gpu *c) {
@@ -288,7 +322,7 @@ int64_t meshmoe_gpu_upload(Gpu *c, int at, int number, const Expert *expert) {
         fit_stages(c, c->uploads);
     }
     const int is_direct = c->held[at].pinned[number] == expert || size > c->uploads->stage_bytes;
-    enqueue(c->uploads, (Upload){expert, slot, at, number, is_direct});
+    enqueue(c->uploads, (Upload){expert, slot, at, number, is_direct, 0});
     return size;
 }
 /* Have the thread read an evicted expert's pages, before the CPU needs them. Returns whether it is queued, and so
