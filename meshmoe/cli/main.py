@@ -26,6 +26,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import read_settings
 from meshmoe.core.resources import limit_memory
 from meshmoe.core.units import parse_size
+from meshmoe.state.replacing import finish_replacing
 
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # its warnings are meant for model authors
 # If OMP_PROC_BIND, OMP_PLACES or GOMP_CPU_AFFINITY asks for it, importing torch pins the thread to one core. All later
@@ -76,8 +77,12 @@ _SECTIONS = {
         "expel": _Lazy("meshmoe.cli.node", "expel", "Remove a node from the mesh permanently."),
         "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),
         "disk": _Lazy("meshmoe.cli.manage.disk", "disk", "List or delete everything that meshmoe keeps on disk."),
-        "backup": _Lazy("meshmoe.cli.manage.backup", "backup", "Save the keys, chats, presets and settings in a file."),
-        "restore": _Lazy("meshmoe.cli.manage.backup", "restore", "Restore a backup, on this machine or a new one."),
+        "backup": _Lazy(
+            "meshmoe.cli.manage.backup.commands", "backup", "Save the keys, chats, presets and settings in a file."
+        ),
+        "restore": _Lazy(
+            "meshmoe.cli.manage.backup.commands", "restore", "Restore a backup, on this machine or a new one."
+        ),
         "setup": _Lazy("meshmoe.cli.setup", "setup", "Install the systemd unit, shell completions and man page."),
         "plan": _Lazy(
             "meshmoe.cli.plan.commands", "plan", "Predict whether a model fits your machines, and its speed."
@@ -191,7 +196,8 @@ class LazyGroup(click.Group):
 @click.version_option(__version__, prog_name="meshmoe", message="%(prog)s %(version)s")
 @click.pass_context
 def cli(context: click.Context) -> None:
-    """Have a command judge this machine by the setting ``memory``, as its node will."""
+    """Finish an interrupted restore, and have a command judge this machine by the setting ``memory``."""
+    finish_replacing()
     if context.invoked_subcommand in _SECTIONS["For developers"]:
         return
     with suppress(ConfigError):  # The commands that need valid settings report them.

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from meshmoe.core import durable
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
@@ -164,17 +164,21 @@ def api_keys_of(directory: Path) -> list[KeyRecord]:
     return [] if state is None else state.keys
 
 
-def add_api_keys(directory: Path, keys: Sequence[KeyRecord]) -> int:
-    """Merge keys into the mesh of a stopped node, which founds one if it has none. Raises `MeshmoeError`.
+class MergedKeys(NamedTuple):
+    """All API keys of a mesh, the number of valid ones that are new to it, and the new content of its file, if any."""
 
-    Returns:
-        The number of valid keys that are new to it.
-    """
+    records: list[KeyRecord]
+    added: int
+    files: dict[Path, bytes]
+
+
+def with_api_keys(directory: Path, keys: Sequence[KeyRecord]) -> MergedKeys:
+    """Merge keys into the mesh of a stopped node, or into a new one, without writing it. Raises `MeshmoeError`."""
     member_list = MemberList(_state_or_error(directory) or MemberListState(new_secret()))
     new = [key for key in keys if not key.is_revoked and member_list.keys.get(key.id) is None]
-    if member_list.keys.merge(keys):
-        durable.store(directory / MESH_FILE, msgspec.msgpack.encode(member_list.state))
-    return len(new)
+    has_changed = member_list.keys.merge(keys)
+    files = {directory / MESH_FILE: msgspec.msgpack.encode(member_list.state)} if has_changed else {}
+    return MergedKeys(member_list.state.keys, len(new), files)
 
 
 def _state_or_error(directory: Path) -> MemberListState | None:

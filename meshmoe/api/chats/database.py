@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import shutil
 import sqlite3
 import threading
@@ -19,6 +20,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote
 
 from meshmoe.core import durable
 from meshmoe.core.errors import CapacityError, RequestError
@@ -55,11 +58,25 @@ _BUSY_S = 2.0
 _STEP_PAGES_MIN = 64
 """The fewest free pages that are cut off at once. On a full disk, the log of that fits in the reserve."""
 
+_LINEAGE_MAX = (1 << 31) - 1
+
 _MAKE_ROOM = "delete some chats, or make room"
 
 type Use[Result] = Callable[[sqlite3.Connection], Result]
 
 log = logging.getLogger(__name__)
+
+
+class Lineage(NamedTuple):
+    """Lets a backup tell deleted chats from lost ones. The file's header has it, as application id and user version.
+
+    Attributes:
+        id: A random number that the file gets when it is created; 0 until this release has opened it.
+        deletions: How many chats have ever been deleted from it, or have passed to another account.
+    """
+
+    id: int = 0
+    deletions: int = 0
 
 
 class UnavailableError(RequestError):
@@ -178,6 +195,8 @@ class Database:
             if not _pragma(writer, "auto_vacuum"):
                 writer.executescript(_CONVERSION)
             writer.executescript("PRAGMA journal_mode = WAL")
+            if not lineage_of(writer).id:
+                set_lineage(writer, Lineage(1 + secrets.randbelow(_LINEAGE_MAX)))
         except sqlite3.Error as error:
             writer.rollback()
             if not writer.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
@@ -253,9 +272,10 @@ class Database:
             raise _DiskError(f"{problem}: {remedy}") from None
 
 
-def connect(path: Path) -> sqlite3.Connection:
+def connect(path: Path, *, is_read_only: bool = False) -> sqlite3.Connection:
     """Open a file of chats, without beginning transactions by itself."""
-    connection = sqlite3.connect(path, timeout=_BUSY_S, isolation_level=None, check_same_thread=False)
+    name = f"file:{quote(os.fsencode(path.absolute()), safe='')}?mode=ro" if is_read_only else path
+    connection = sqlite3.connect(name, timeout=_BUSY_S, isolation_level=None, check_same_thread=False, uri=is_read_only)
     connection.text_factory = partial(bytes.decode, errors="replace")  # a damaged title must not hide the others
     try:
         # Without `fullfsync`, macOS leaves the data in the drive's cache.
@@ -264,6 +284,22 @@ def connect(path: Path) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def side_files(path: Path) -> list[Path]:
+    """Return the files that SQLite may keep beside a database, and that are part of it."""
+    return [path.with_name(path.name + suffix) for suffix in ("-wal", "-shm", "-journal")]
+
+
+def lineage_of(connection: sqlite3.Connection) -> Lineage:
+    """Read a file's `Lineage`."""
+    return Lineage(_pragma(connection, "application_id"), _pragma(connection, "user_version"))
+
+
+def set_lineage(connection: sqlite3.Connection, lineage: Lineage) -> None:
+    """Write a file's `Lineage`, as part of the running transaction if there is one."""
+    connection.execute(f"PRAGMA application_id = {lineage.id:d}")
+    connection.execute(f"PRAGMA user_version = {lineage.deletions:d}")
 
 
 def is_damage(error: sqlite3.DatabaseError) -> bool:

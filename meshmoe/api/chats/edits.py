@@ -29,7 +29,9 @@ from meshmoe.api.chats.records import (
 from meshmoe.api.chats.store import StoredChat
 from meshmoe.core.errors import RequestError
 
-_INTERRUPTED = "Interrupted, because the node has stopped."
+INTERRUPTED = "Interrupted, because the node has stopped."
+"""The note of a turn until its answer has ended."""
+
 _ENDING_CHARS = 30
 
 
@@ -184,7 +186,7 @@ def begin_answer(chat: StoredChat, question: Question) -> Turn:
     if question.action == "shorten":
         kept = included(path_to(chat.turns, turn.id), head.first)
         head.first = kept[len(kept) // 2].id
-    turn = replace(_continued_by(turn, question.model), note=_INTERRUPTED, is_failed=True, is_cut=True, is_full=False)
+    turn = replace(_continued_by(turn, question.model), note=INTERRUPTED, is_failed=True, is_cut=True, is_full=False)
     chat.put_turn(turn)
     if head.last not in (turn.id, turn.parent):
         _show(chat, turn.id)

@@ -20,7 +20,15 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.api.callers import OWNER
-from meshmoe.api.chats.database import PADDING, DamagedChatError, DamagedFileError, Database, is_damage
+from meshmoe.api.chats.database import (
+    PADDING,
+    DamagedChatError,
+    DamagedFileError,
+    Database,
+    is_damage,
+    lineage_of,
+    set_lineage,
+)
 from meshmoe.api.chats.records import Defaults, FileContent, Head, Turn, choices_of, title_of
 from meshmoe.core.chat_tags import tag_for
 from meshmoe.core.errors import RequestError
@@ -125,6 +133,7 @@ class Account:
     """
 
     def __init__(self, connection: sqlite3.Connection, account: str, *, is_writing: bool = False) -> None:
+        self._connection = connection
         self._execute = connection.execute
         self._account = account
         self._is_writing = is_writing
@@ -212,6 +221,7 @@ class Account:
             self._execute(query, (heir, new_id, self._account, chat_id))
         self.added[self._account] -= 1
         self.added[heir] += 1
+        self._count_deletion()
 
     def require_room(self, added_bytes: int) -> None:
         """Raise `RequestError` if the account would exceed its limit."""
@@ -276,6 +286,26 @@ class Account:
             self._execute("REPLACE INTO chats VALUES (?, ?, NULL, 0, 0, NULL)", (self._account, chat_id))
             self.added[self._account] -= chat_id != _DEFAULTS
             self.deleted.add((self._account, chat_id))
+            self._count_deletion()
+
+    def _count_deletion(self) -> None:
+        lineage = lineage_of(self._connection)
+        set_lineage(self._connection, lineage._replace(deletions=lineage.deletions + 1))
+
+    def forget_system_prompt(self, chat_id: str) -> None:
+        """Remove a chat's system prompt from the defaults, and from the empty chats that have got it there."""
+        defaults = self.defaults()
+        prompts = [defaults.unsent.pop(chat_id, Head()).settings.get("system")]
+        heirs = [defaults, *defaults.unsent.values()]
+        try:
+            prompts += [head.settings.get("system") for head in self.records("chats", chat_id, Head)]
+        except DamagedChatError:  # any of them may be its own
+            prompts += [heir.settings.get("system") for heir in heirs]
+        for heir in heirs:
+            if heir.settings.get("system") in prompts:
+                heir.settings.pop("system", None)
+        if defaults != self.defaults():
+            self.put_head(_DEFAULTS, defaults, "")
 
     def purge_step(self, chat_id: str) -> bool:
         """Remove some rows of a deleted chat. Returns whether none is left."""

@@ -246,5 +246,6 @@ def _replace(key: str, statement: str | None) -> None:
     if statement is not None:
         lines.insert(old[0].start if old else len(lines), statement)
     reserve_in = state_on_disk_of(path) if statement is None else None
-    durable.store(path, "".join(f"{line}\n" for line in lines).encode(), reserve_in=reserve_in)
+    content = "\n".join(lines) + "\n"  # never empty, which a backup would take for a loss
+    durable.store(path, content.encode(), reserve_in=reserve_in)
     forget_settings()

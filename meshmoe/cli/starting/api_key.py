@@ -6,6 +6,7 @@ A key from the shell's ``$MESHMOE_API_KEY`` or from a flag would otherwise last 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -59,3 +60,19 @@ def kept_api_key() -> str | None:
     except (OSError, ValueError, ConfigError) as error:
         advice = f"give a key with --api-key-file, or delete {path} to do without one"
         raise ConfigError(f"the API key of an earlier start is unusable ({error}): {advice}") from None
+
+
+def portable_api_key() -> bytes:
+    """Return a content for `kept_key_path` that names no file, for a backup. It is empty without a usable key."""
+    with suppress(ConfigError):
+        if (key := kept_api_key()) is not None:
+            return msgspec.json.encode(_Kept(key=key))
+    return b""
+
+
+def holds_api_key(content: bytes) -> bool:
+    """Return whether a content of `kept_key_path` gives a key on this machine. Earlier backups may only name a file."""
+    with suppress(ValueError, ConfigError):
+        kept = msgspec.json.decode(content, type=_Kept)
+        return bool(kept.key or read_api_key(Path(kept.file)))
+    return False

@@ -10,10 +10,11 @@ import dataclasses
 import os
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -26,10 +27,11 @@ from meshmoe.cli.failures import import_node, import_torch
 from meshmoe.cli.join import check_places, check_ports, join
 from meshmoe.cli.join_options import dry_run, dry_run_with_flags
 from meshmoe.cli.manage.pull import fetched
-from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.settings.schema import PLACES, checked_settings, checked_value, option_for, options_by_key
 from meshmoe.cli.starting.next_start import CHECK_COMMAND, RunningNode
 from meshmoe.cli.starting.own_mesh import require_no_insecure_mesh
 from meshmoe.cli.starting.records import required_http
+from meshmoe.core.config import Setting
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.messages import Lane
 from meshmoe.core.resources import memory
@@ -45,6 +47,9 @@ from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 
 _HASHED_BYTES_MAX = 1 << 30
 """Computing the digest of a larger model would take too long for a check."""
+
+_OF_MODEL = ("model", "weights", "dtype", "decode")
+"""The settings that decide whether a model loads."""
 
 
 class _NotHashedError(Exception):
@@ -91,6 +96,37 @@ def check_restart(flags: tuple[str, ...]) -> None:
     import_node()  # An upgrade may have left the installation incomplete.
     path = fetched(model, Console(stderr=True, quiet=True), asked=settings.model_asked)
     _check_files(settings, path, needs_capacity=not running.has_gpu)
+
+
+def check_settings(stored: Iterable[Setting], new: Container[str], state: Path) -> None:
+    """Raise the error with which a stopped node would fail, if the settings with the ``new`` keys were added.
+
+    ``stored`` has all of them. Unlike a restart, this downloads no model, and so refuses one that is not here.
+    """
+    options = options_by_key(join.params)
+    values: dict[str, Any] = {}
+    for setting in stored:
+        if setting.problem:
+            raise ConfigError(f"{setting.key[:60]} {setting.problem}")
+        try:
+            option = option_for(setting.key, options)
+            value = checked_value(setting.key, setting.value, option)
+        except ConfigError as error:
+            raise ConfigError(f"{setting.key[:60]} {error}") from None
+        if setting.key not in PLACES:
+            values[str(option.name)] = value
+        elif setting.key in new and not value.is_dir():
+            raise ConfigError(f"{value} is not a directory")
+    settings, model = dry_run(join, values | {"state": state})
+    if "http" in new:
+        check_ports(settings.http, (settings.listen[0], 0))
+    if "device" in new and settings.device not in ("auto", "cpu"):
+        _check_gpus(settings.device)
+    if "model" in new and isinstance(model, str):
+        raise ConfigError(f"{model} is not on this machine: run `meshmoe pull {model}`, and restore again")
+    if isinstance(model, Path) and any(key in new for key in _OF_MODEL):
+        with suppress(_NotHashedError):
+            _check_model(dataclasses.replace(settings, model=model), has_company=False, needs_capacity=False)
 
 
 def _require_free_state(settings: NodeSettings) -> None:

@@ -7,6 +7,7 @@ opened as at a node's start. Every acknowledged change must be there, and every 
 # ruff: noqa: E402
 
 import ctypes
+import io
 import logging
 import mmap
 import os
@@ -14,7 +15,8 @@ import shutil
 import sys
 import traceback
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, redirect_stderr, redirect_stdout, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -30,6 +32,9 @@ from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.chats.store import ChatStore
 from meshmoe.api.http.owner import OwnerAccess
 from meshmoe.chat.defaults import Modelfile
+from meshmoe.cli.chat.files import SavedChat, load_chat, save_chat
+from meshmoe.cli.manage.backup import commands
+from meshmoe.cli.manage.backup.file import opened_backup
 from meshmoe.cli.settings import command as settings
 from meshmoe.core import durable
 from meshmoe.core.chat_tags import prefix_for
@@ -37,12 +42,14 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import forget_settings
 from meshmoe.library.created import CreatedModel, read_created
 from meshmoe.library.creating import delete_created, save_created
+from meshmoe.library.places import own_models_dir
 from meshmoe.mesh.admission.member_list import TokenNote
 from meshmoe.state.deleted_chats import DeletedChats
-from meshmoe.state.security import Security
+from meshmoe.state.replacing import finish_replacing
+from meshmoe.state.security import Security, api_keys_of
 from tests.api.chats.support import files_with, imported, put, texts_of, unpack_earlier_state
 
-FAULTS = {"none": 0, "full": 1, "io_error": 2, "kill": 3}
+FAULTS = {"none": 0, "full": 1, "io_error": 2, "kill": 3, "flip": 4}
 
 _WRITES_MAX = 10_000
 
@@ -145,6 +152,61 @@ def has_moved(state):
     return has_chat(state.with_name("renamed"), "doomed", DOOMED)
 
 
+def run_command(command, state):
+    forget_settings()
+    with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        command.callback(state.with_name("backup"), state, state / "none.sock")
+
+
+def is_backed_up(state):
+    with opened_backup(state.with_name("backup")) as backup:
+        chats = {chat_id for _, chat_id in backup.chats}
+        assert {"one", "doomed"} <= chats
+        assert ("new" in chats) == ("threads" in backup.saved.settings), "the backup is neither the old nor the new one"
+        assert backup.saved.terminal_chats
+    if "new" in chats:
+        assert files_with(state.parent, NEW[0].encode()).count(state.with_name("backup")) == 1
+    return "new" in chats
+
+
+def is_restored(state):
+    finish_replacing()  # as every command does
+    store = opened(state)
+    with closing(store.database):
+        assert texts_of(store, "new") == NEW, "the machine's own chat has changed"
+        texts = texts_of(store, "doomed")
+    assert texts in ([], DOOMED)
+    parts = [texts, api_keys_of(state), setting("keep-alive"), read_created(own_models_dir()), load_chat("saved")]
+    assert all(parts) or not any(parts), f"only a part is restored: {parts}"
+    assert parts[2:] in ([None, [], None], ["1h", [preset("old:latest")], SAVED_CHAT])
+    assert not texts or is_valid(state, "anna")
+    return all(parts)
+
+
+def prepare_backup(state, scenario):
+    """Make a backup. Then change the machine a little, or for a restore replace it with one that has a chat."""
+    use_directories_of(state)
+    (state / "settings.toml").write_text('keep-alive = "1h"\n')
+    save_created(own_models_dir(), preset("old:latest"))
+    save_chat("saved", SAVED_CHAT)
+    run_command(commands.backup, state)
+    if scenario == "restore":
+        (state / "settings.toml").unlink()
+        run_command(commands.restore, state)  # so that no fork has to import its modules
+        shutil.rmtree(state)
+        state.mkdir()
+    (state / "settings.toml").write_text("threads = 2\n")
+    with closing((store := ChatStore(state)).database):
+        put(store, "new", *NEW)
+
+
+def use_directories_of(state):
+    os.environ["MESHMOE_SETTINGS"] = str(state / "settings.toml")
+    os.environ |= {f"XDG_{kind}_HOME": str(state / kind) for kind in ("STATE", "DATA", "CACHE")}
+
+
+SAVED_CHAT = SavedChat(None, {}, [{"role": "user", "content": "Hello."}])
+
 TOKEN = TokenNote(bytes(range(8)), 1, 1, 0, "desk", revoked=True)
 
 SCENARIOS = {
@@ -154,6 +216,8 @@ SCENARIOS = {
     ],
     "conversion": [Change(add_chat, lambda state: has_chat(state, "new", NEW))],
     "moving": [Change(lambda state: move_chats(state, state.with_name("renamed")), has_moved)],
+    "backup": [Change(partial(run_command, commands.backup), is_backed_up)],
+    "restore": [Change(partial(run_command, commands.restore), is_restored)],
     "files": [
         Change(changing_members(lambda known: known.keys.revoke("anna")), lambda state: not is_valid(state, "anna")),
         Change(
@@ -188,6 +252,8 @@ def prepare(state, scenario):
         file.write(f"{'ab' * 32} 20000 owner\n")
     (state / "settings.toml").write_text('http = "127.0.0.1:1"\n')
     save_created(state / "models", preset("old:latest"))
+    if scenario in ("backup", "restore"):
+        prepare_backup(state, scenario)
     if scenario == "files":
         durable.store(state / "read" / ("0" * 24) / f"{prefix_for(b'abcd').hex()}00.1.block", b"")
 
@@ -207,7 +273,7 @@ def main(scenario, fault, directory):
     changes = SCENARIOS[scenario]
     prepare(directory / "before" / "desk", scenario)
     state = directory / "case" / "desk"
-    os.environ["MESHMOE_SETTINGS"] = str(state / "settings.toml")
+    use_directories_of(state)
     for at in range(_WRITES_MAX):
         shutil.rmtree(state.parent, ignore_errors=True)
         shutil.copytree(directory / "before", state.parent)

@@ -3,10 +3,12 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <signal.h>
+#include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <sys/types.h>
 
-enum { NONE, FULL, IO_ERROR, KILL };
+enum { NONE, FULL, IO_ERROR, KILL, FLIP };
 
 static int fault, at, calls;
 
@@ -38,6 +40,16 @@ static int is_file(int descriptor) {
     return descriptor > 2 && !fstat(descriptor, &info) && S_ISREG(info.st_mode);
 }
 
+/* Return the data of the call that `fails` has just counted: a copy with one wrong bit, if that is its fault. */
+static const void *written(const void *data, size_t size) {
+    if (fault != FLIP || calls != at + 1 || !size) {
+        return data;
+    }
+    char *copy = memcpy(malloc(size), data, size);
+    copy[size - 1 - (size_t)at * 7 % (size < 40 ? size : 40)] ^= 1; /* SQLite fills a page from its end. */
+    return copy;
+}
+
 #define WRAP(type, name, parameters, arguments, has_failed)                                                            \
     type name parameters {                                                                                             \
         if (has_failed)                                                                                                \
@@ -45,9 +57,12 @@ static int is_file(int descriptor) {
         return ((type(*) parameters)dlsym(RTLD_NEXT, #name))arguments;                                                 \
     }
 
-WRAP(ssize_t, write, (int file, const void *data, size_t size), (file, data, size), is_file(file) && fails(1))
-WRAP(ssize_t, pwrite, (int file, const void *data, size_t size, off_t to), (file, data, size, to), fails(1))
-WRAP(ssize_t, pwrite64, (int file, const void *data, size_t size, off64_t to), (file, data, size, to), fails(1))
+WRAP(ssize_t, write, (int file, const void *data, size_t size),
+     (file, is_file(file) ? written(data, size) : data, size), is_file(file) && fails(1))
+WRAP(ssize_t, pwrite, (int file, const void *data, size_t size, off_t to), (file, written(data, size), size, to),
+     fails(1))
+WRAP(ssize_t, pwrite64, (int file, const void *data, size_t size, off64_t to), (file, written(data, size), size, to),
+     fails(1))
 WRAP(int, ftruncate, (int file, off_t size), (file, size), fails(0))
 WRAP(int, ftruncate64, (int file, off64_t size), (file, size), fails(0))
 WRAP(int, rename, (const char *from, const char *to), (from, to), fails(0))

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,8 +18,13 @@ def faults(tmp_path_factory):
     return library
 
 
-@pytest.mark.parametrize("fault", ["full", "io_error", "kill"])
-@pytest.mark.parametrize("scenario", ["chats", "conversion", "moving", "files"])
+CASES = [
+    *product(["chats", "conversion", "moving", "files"], ["full", "io_error", "kill"]),
+    *product(["backup", "restore"], ["full", "io_error", "kill", "flip"]),
+]
+
+
+@pytest.mark.parametrize(("scenario", "fault"), CASES)
 def test_what_was_acknowledged_survives_the_failure_of_any_write(faults, tmp_path, scenario, fault):
     command = [sys.executable, "-m", "tests.api.chats.crashing", scenario, fault, tmp_path]
     environment = os.environ | {"LD_PRELOAD": str(faults)}

@@ -1,19 +1,33 @@
 """A backup of a running node gives each person the same chats on a new machine, with the same keys."""
 
+import lzma
+import shutil
+import sqlite3
 import stat
+import subprocess
+import sys
 from contextlib import asynccontextmanager, closing
 from itertools import count
+from pathlib import Path
 
 import pytest
 import trio
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from meshmoe.api.chats import edits
 from meshmoe.api.chats.store import ChatStore
 from meshmoe.chat.defaults import Modelfile
-from meshmoe.core.files import forget_settings, settings_path
-from meshmoe.library.created import CreatedModel, read_created
-from meshmoe.library.creating import save_created
+from meshmoe.cli.chat.files import SavedChat, chats_dir, save_chat
+from meshmoe.cli.manage.backup import commands
+from meshmoe.cli.manage.backup.file import opened_backup
+from meshmoe.cli.starting.api_key import keep_api_key, kept_api_key
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import forget_settings, path_setting, read_settings, settings_path
+from meshmoe.library.created import CreatedModel, read_created, record_path
+from meshmoe.library.creating import delete_created, save_created
 from meshmoe.state.paths import download_dirs, own_state, state_dir
+from meshmoe.state.security import MESH_FILE
 from tests.api.chats.support import body_with, delete, files_with, put, texts_of, unpack_earlier_state
 from tests.api.support import api_of, bearer
 from tests.node.support import open_test_mesh
@@ -194,3 +208,197 @@ def test_bad_files_get_one_line_and_stay_as_they_are(tmp_path, machine, invoke):
     assert (tmp_path / "notes").read_text() == "mine"
     with own_state(state, tmp_path / "other.sock"):
         assert "is running" in invoke("restore", str(file)).stderr
+
+
+def with_store(state, use, *arguments):
+    store = ChatStore(state)
+    with closing(store.database):
+        return use(store, *arguments)
+
+
+@pytest.fixture
+def furnished(tmp_path, machine, invoke):
+    """The state directory of a machine that has some of everything, and has been backed up to ``backup``."""
+    (tmp_path / "key.txt").write_text("a-long-secret-of-the-office\n")
+    state = machine("old", f"api-key-file = '{tmp_path / 'key.txt'}'\nkeep-alive = '1h'\n")
+    unpack_earlier_state(state)
+    with_store(state, put, "rent", "The rent is high.", "We have agreed on 1500 euros.")
+    shutil.copyfile(state / "chats.sqlite", tmp_path / "older.sqlite")
+    with_store(state, put, "rent", "The rent is high.", "We have agreed on 1500 euros.", "Really?")
+    save_created(download_dirs()[0], PRESET)
+    save_chat("saved", SavedChat(None, {}, []))
+    assert invoke("backup", str(tmp_path / "backup")).exit_code == 0
+    return state
+
+
+def start_over(state):
+    (state / "chats.sqlite").unlink()
+    for chat_id in map(str, range(9)):
+        with_store(state, put, chat_id, "written after the loss")
+        with_store(state, delete, chat_id)
+    with_store(state, put, "later", "written after the loss")
+
+
+def lose_a_row(state):
+    with closing(sqlite3.connect(state / "chats.sqlite")) as database, database:
+        database.execute("DELETE FROM chats WHERE chat = 'rent'")
+
+
+def flip_a_bit(state):
+    (state / "chats.sqlite").write_bytes((state / "chats.sqlite").read_bytes().replace(b"1500", b"1400"))
+
+
+LOSSES = {
+    "an empty file": (lambda state: (state / "chats.sqlite").write_bytes(b""), "lost 7 chats"),
+    "a new file": (start_over, "lost 7 chats"),
+    "a row": (lose_a_row, "lost 1 chat"),
+    "an older file": (lambda state: shutil.copy(state.parents[3] / "older.sqlite", state / "chats.sqlite"), "1 chat"),
+    "a bit": (flip_a_bit, "1 damaged chat"),
+    "keys": (lambda state: (state / MESH_FILE).unlink(), "lost 4 keys"),
+    "a preset": (lambda _: record_path(download_dirs()[0], PRESET.name).write_bytes(b""), "lost 1 preset"),
+    "a terminal chat": (lambda _: (chats_dir() / "saved.json").write_bytes(b""), "lost 1 terminal chat"),
+    "settings": (lambda _: settings_path().write_bytes(b""), "lost 3 settings"),
+    "a key's file": (lambda state: (state.parents[3] / "key.txt").unlink(), "key.txt"),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_backup_stays_until_what_the_machine_has_lost_is_restored(furnished, tmp_path, invoke, loss):
+    cause, words = LOSSES[loss]
+    arguments = str(tmp_path / "backup"), "--state", str(furnished)
+    whole = (tmp_path / "backup").read_bytes()
+    cause(furnished)
+    refused = invoke("backup", *arguments)
+    assert (refused.exit_code, words in refused.stderr) == (1, True), refused.stderr
+    assert (tmp_path / "backup").read_bytes() == whole
+    if loss in ("an older file", "a bit"):
+        with_store(furnished, delete, "rent")
+    assert invoke("restore", *arguments).exit_code == 0
+    assert with_store(furnished, texts_of, "rent")[1:] == ["We have agreed on 1500 euros.", "Really?"]
+    with_store(furnished, delete, "rent")
+    assert invoke("backup", *arguments).exit_code == 0
+
+
+def test_what_people_delete_leaves_the_backup(furnished, tmp_path, invoke):
+    with_store(furnished, delete, "rent")
+    with_store(furnished, lambda store: store.write("owner", lambda account: account.pass_on("one", "heir")))
+    delete_created(download_dirs()[0], PRESET.name)
+    (chats_dir() / "saved.json").unlink()
+    for key in ("api-key-file", "keep-alive", "name"):
+        assert invoke("settings", "unset", key).exit_code == 0
+    saved = invoke("backup", str(tmp_path / "backup"), "--state", str(furnished))
+    assert "6 chats, 0 presets and 0 settings" in saved.stdout, saved.stderr
+    assert b"euros" not in (tmp_path / "backup").read_bytes()
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=40)
+@given(place=st.integers(-40, 100) | st.integers(0), bit=st.integers(0, 7))
+def test_any_flipped_bit_is_noticed(furnished, tmp_path, place, bit):
+    content = bytearray((tmp_path / "backup").read_bytes())
+    content[place % len(content)] ^= 1 << bit
+    (tmp_path / "flipped").write_bytes(content)
+    with pytest.raises(ConfigError, match="damaged"), opened_backup(tmp_path / "flipped"):
+        pass
+
+
+def test_a_damaged_backup_restores_nothing_and_is_set_aside(furnished, tmp_path, machine, invoke):
+    file = tmp_path / "backup"
+    damaged = file.read_bytes().replace(b"1500", b"1400")
+    file.write_bytes(damaged)
+    assert "its checksum is wrong" in invoke("restore", str(file), "--state", str(tmp_path / "other")).stderr
+    assert not (tmp_path / "other").exists()
+    assert "the earlier backup is damaged" in invoke("backup", str(file)).stderr
+    assert ((tmp_path / "backup.damaged-1").read_bytes(), b"1500" in file.read_bytes()) == (damaged, True)
+
+
+def test_a_second_backup_waits_for_the_first(furnished, tmp_path, invoke):
+    (tmp_path / ".backup.killed.backup-part").mkdir()
+    with commands.workspace_for(tmp_path / "backup"):
+        second = subprocess.Popen(
+            [sys.executable, "-m", "meshmoe", "backup", tmp_path / "backup"], stderr=subprocess.PIPE
+        )
+        assert second.stderr.readline().startswith(b"waiting for another backup")
+    assert (second.communicate()[1], second.returncode) == (b"", 0)
+    assert not list(tmp_path.glob("*-part"))
+
+
+@pytest.mark.parametrize("has_log", [False, True])
+def test_chats_are_saved_from_a_read_only_disk(furnished, tmp_path, has_log):
+    if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
+        pytest.skip("no mount namespaces here")
+    frozen = tmp_path / "frozen"
+    with closing(sqlite3.connect(furnished / "chats.sqlite")) as reader:
+        if has_log:  # A reader keeps the change in the log, as a crash would.
+            reader.executescript("BEGIN; SELECT * FROM chats")
+        with_store(furnished, put, "last", "the last words")
+        shutil.copytree(furnished, frozen, ignore=shutil.ignore_patterns("*-shm"))
+    script = 'mount --bind "$1" "$1" && mount -o remount,bind,ro "$1" && "$2" -m meshmoe backup --state "$1" "$3"'
+    subprocess.run(
+        ["unshare", "-rm", "sh", "-c", script, "sh", frozen, sys.executable, tmp_path / "rescued"], check=True
+    )
+    with opened_backup(tmp_path / "rescued") as rescued:
+        assert {("owner", "rent"), ("owner", "last")} <= rescued.chats.keys()
+
+
+def test_the_files_that_settings_name_move_with_them(tmp_path, machine, invoke):
+    old = machine("old")
+    old.mkdir(parents=True)
+    certificate, key = tmp_path / "old/cert.pem", tmp_path / "old/key.pem"
+    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=desk", "-keyout", key]
+    subprocess.run([*command, "-out", certificate], check=True, capture_output=True)
+    (tmp_path / "old/key.txt").write_text("a-long-secret-of-the-office")
+    files = {"tls-cert": certificate, "tls-key": key, "api-key-file": tmp_path / "old/key.txt"}
+    machine("old", "http = '127.0.0.1:0'\n" + "".join(f"{name} = '{path}'\n" for name, path in files.items()))
+    contents = {name: path.read_bytes() for name, path in files.items()}
+    invoke("backup", str(tmp_path / "backup"))
+    shutil.rmtree(tmp_path / "old")
+    machine("new")
+    assert "and 4 settings" in invoke("restore", str(tmp_path / "backup")).stdout
+    assert {name: path_setting(name).read_bytes() for name in files} == contents
+    assert {stat.S_IMODE(path_setting(name).stat().st_mode) for name in files} == {0o600}
+    assert not (tmp_path / "old").exists()
+
+
+def test_the_key_of_a_flags_file_is_saved_itself(tmp_path, machine, invoke):
+    machine("old", "http = '127.0.0.1:0'\n").mkdir(parents=True)
+    (tmp_path / "old/key.txt").write_text("a-long-secret-of-the-office")
+    keep_api_key(tmp_path / "old/key.txt")
+    invoke("backup", str(tmp_path / "backup"))
+    shutil.rmtree(tmp_path / "old")
+    machine("new")
+    assert "and 1 setting" in invoke("restore", str(tmp_path / "backup")).stdout
+    assert kept_api_key() == "a-long-secret-of-the-office"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "http = '192.0.2.7:11434'",
+        "model = '/nowhere/model.gguf'",
+        "model = 'acme/not-here'",
+        "profile = '/nowhere/desk.toml'",
+        "ollama-models = '/nowhere'",
+        "kv-cache = '1GiB'",
+        "no-such-setting = 1",
+        pytest.param("device = 'cuda:7'", marks=pytest.mark.slow),
+    ],
+)
+def test_a_setting_with_which_the_machine_would_not_start_is_left_out_by_name(tmp_path, machine, invoke, line):
+    unpack_earlier_state(machine("old", f"{line}\nkeep-alive = '1h'\n"))
+    invoke("backup", str(tmp_path / "backup"))
+    machine("new", "context = 4096\n")
+    assert f"left out the setting {line.split()[0]}: " in invoke("restore", str(tmp_path / "backup")).stdout
+    assert [setting.key for setting in read_settings()] == ["name", "context", "keep-alive"]
+
+
+def test_a_backup_of_an_earlier_release_is_restored_and_replaced(tmp_path, machine, invoke):
+    """``earlier_backup.xz`` was written by commit c2c23452 from ``earlier_state.tar.xz``, and must never change."""
+    file = tmp_path / "backup"
+    file.write_bytes(lzma.decompress(Path(__file__).with_name("earlier_backup.xz").read_bytes()))
+    state = machine("new")
+    said = invoke("restore", str(file)).stdout
+    assert said.startswith("restored 2 keys, 6 chats, 0 presets and 1 setting")
+    assert "left out the settings http and api-key-file" in said, "the port must not open without its key"
+    assert with_store(state, texts_of, "one") == ["owner?", "Why?"]
+    with_store(state, delete, "one")
+    assert "5 chats" in invoke("backup", str(file)).stdout
