@@ -219,6 +219,7 @@ class ChatKeeper:
 
         def delete(opened: Account) -> None:
             for chat_id in chat_ids:
+                opened.forget_system_prompt(chat_id)
                 opened.delete(chat_id)
 
         if self._deleted is not None:  # first, because only the chat's rows have its tag

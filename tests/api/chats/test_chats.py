@@ -104,6 +104,21 @@ def test_a_guest_who_opens_the_owners_link_keeps_its_chats(tmp_path):
         assert titles(owner) == ["Early"]
 
 
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_deleted_chat_takes_its_system_prompt_along(tmp_path, is_sent):
+    with node(tmp_path) as (served, client):
+        client.patch(CHAT, json={"settings": {"system": "confidential", "temperature": "0.5"}})
+        if is_sent:
+            ask(served, client, text="Hello")
+        client.patch("/mesh/chats/next", json={"model": ""})  # an empty chat in another tab
+        client.delete("/mesh/chats/unknown")
+        assert client.get("/mesh/chats/new").json()["head"]["settings"]["system"] == "confidential"
+        client.delete(CHAT)
+        for chat_id in ("next", "new"):
+            assert client.get(f"/mesh/chats/{chat_id}").json()["head"]["settings"] == {"temperature": "0.5"}
+    assert all(b"confidential" not in path.read_bytes() for path in tmp_path.glob("chats*"))
+
+
 def test_a_deleted_chat_leaves_no_trace_in_the_file(tmp_path):
     with node(tmp_path) as (served, client):
         file = client.post(f"{CHAT}/files", json={"name": "a.txt", "text": "confidential " * 1000}).json()
