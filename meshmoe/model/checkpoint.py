@@ -38,7 +38,7 @@ from meshmoe.model.formats.tensors import (
     read_range,
     refuse_pointer,
 )
-from meshmoe.model.gguf.files import GgufFiles, find_gguf, restore_small_files, small_files_of
+from meshmoe.model.gguf.files import GgufFiles, find_gguf, restore_small_files, small_files_place, write_config
 from meshmoe.model.kinds import kind_of_directory, kind_of_metadata, require_generator
 from meshmoe.model.layout import plan_layout
 from meshmoe.model.store.checks import UnitChecks
@@ -74,6 +74,8 @@ class Checkpoint(WeightSource):
         self.origin = origin
         self._directory = directory
         self._restore_directory: Callable[[], None] | None = None
+        self._deferred: tuple[GgufFiles, tempfile.TemporaryDirectory[str]] | None = None
+        """While the tokenizer is not converted: the files with their vocabulary, and the configuration's directory."""
         self.architecture = architecture
         self.files = files
         self.layout = plan_layout(architecture, files.tensors, self.origin)
@@ -92,7 +94,11 @@ class Checkpoint(WeightSource):
     @property
     def directory(self) -> Path:
         """Holds ``config.json`` and the tokenizer's files. Those of a GGUF model are generated again if necessary."""
-        if self._restore_directory is not None:
+        if (deferred := self._deferred) is not None:
+            with deferred[0].offering_replacement():
+                restore_small_files(deferred[0], self._directory)
+            self._deferred = None
+        elif self._restore_directory is not None:
             self._restore_directory()
         return self._directory
 
@@ -101,8 +107,20 @@ class Checkpoint(WeightSource):
         self._directory = directory
         self._restore_directory = None
 
+    @property
+    def config_directory(self) -> Path:
+        """See `WeightSource.config_directory`."""
+        return self.directory if (deferred := self._deferred) is None else Path(deferred[1].name)
+
     @classmethod
-    def open(cls, directory: Path, *, cache_dir: Path | None = None, modelfile: Modelfile | None = None) -> Checkpoint:
+    def open(
+        cls,
+        directory: Path,
+        *,
+        cache_dir: Path | None = None,
+        modelfile: Modelfile | None = None,
+        defers_tokenizer: bool = False,
+    ) -> Checkpoint:
         """Open a checkpoint.
 
         Args:
@@ -111,6 +129,8 @@ class Checkpoint(WeightSource):
             cache_dir: Where a GGUF model's generated configuration and tokenizer are kept. With None, they are
                 temporary files that last as long as the result.
             modelfile: That of a file in Ollama's store. It becomes part of the tokenizer's files, and so of the digest.
+            defers_tokenizer: Whether a new GGUF model's tokenizer is converted only when `directory` is first used,
+                which then raises its errors. That takes seconds, in which the weights can be read.
 
         Raises:
             CheckpointError: It is not a usable checkpoint. The message gives the reason.
@@ -119,7 +139,7 @@ class Checkpoint(WeightSource):
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
             with (shards := GgufFiles(gguf, vocabulary=False)).offering_replacement():
                 shards.modelfile = modelfile
-                return cls._open_gguf(shards, cache_dir)
+                return cls._open_gguf(shards, cache_dir, defers_tokenizer=defers_tokenizer)
         require_generator(kind_of_directory(directory), directory)
         if not directory.is_dir():
             require_intact_blob(directory)
@@ -140,12 +160,21 @@ class Checkpoint(WeightSource):
         return found
 
     @classmethod
-    def _open_gguf(cls, files: GgufFiles, cache_dir: Path | None) -> Checkpoint:
+    def _open_gguf(cls, files: GgufFiles, cache_dir: Path | None, *, defers_tokenizer: bool) -> Checkpoint:
         require_generator(kind_of_metadata(files.metadata), files.paths[0])
         own = tempfile.TemporaryDirectory(prefix="meshmoe-gguf-") if cache_dir is None else None
-        directory = small_files_of(files, cache_dir or Path(own.name if own else ""))
+        directory = small_files_place(files, cache_dir or Path(own.name if own else ""))
+        deferred = None
+        if defers_tokenizer and not directory.exists():
+            deferred = files.with_vocabulary(), tempfile.TemporaryDirectory(prefix="meshmoe-config-")
+            config_directory = Path(deferred[1].name)
+            write_config(deferred[0], config_directory)
+        else:
+            restore_small_files(files, directory)
+            config_directory = directory
         origin = str(files.paths[0])
-        found = cls(directory, Architecture(load_config(directory), origin), files, origin)
+        found = cls(directory, Architecture(load_config(config_directory), origin), files, origin)
+        found._deferred = deferred
         found._own = own
         found._restore_directory = partial(restore_small_files, files, directory)
         found._check_tensors()
@@ -172,12 +201,19 @@ class Checkpoint(WeightSource):
         architecture.quantization = source.architecture.quantization
         return cls(source.directory, architecture, files, source.origin)
 
-    def manifest(self, progress: Progress | None = None, *, cache_dir: Path | None = None) -> Manifest:
+    def manifest(
+        self,
+        progress: Progress | None = None,
+        *,
+        cache_dir: Path | None = None,
+        pause: Callable[[], None] = lambda: None,
+    ) -> Manifest:
         """Return the model's manifest. Computing its digests reads all weights once, unless they are cached.
 
         Args:
             progress: Receives the bytes done so far, on this thread. It is not called on a cache hit.
             cache_dir: Where manifests are cached. None for no cache.
+            pause: See `compute_manifest`.
 
         Raises:
             CheckpointError: A file cannot be read.
@@ -186,7 +222,7 @@ class Checkpoint(WeightSource):
             prints = self._fingerprint()
             if self._first_prints is None:
                 self._require_intact_blobs(progress)
-            found = compute_manifest(self, progress, self._checks)
+            found = compute_manifest(self, progress, self._checks, pause)
             self._require_unchanged()
             if cache_dir is not None:
                 remember(cache_dir, self.directory, prints, found, self._checks)
@@ -196,7 +232,7 @@ class Checkpoint(WeightSource):
 
     def recall_manifest(self, cache_dir: Path) -> bool:
         """Load the `manifest` if it is cached, and return whether it is known now. Raises as that does."""
-        if self._manifest is None:
+        if self._manifest is None and self._deferred is None:  # New small files have no cached manifest.
             self._require_unchanged()
             self._manifest = recall(cache_dir, self.directory, self._fingerprint(), self.layout, self._checks)
         return self._manifest is not None
@@ -209,17 +245,17 @@ class Checkpoint(WeightSource):
         Raises:
             CheckpointError: A file cannot be read.
         """
-        self._first_prints = self._fingerprint()
+        self._first_prints = self._own_fingerprint()
         self._require_intact_blobs(None)
         stamp = digest_of(ascii((self.origin, self._first_prints)).encode())
-        return make_manifest(self, stamp, dict.fromkeys(self.experts(), stamp))
+        return make_manifest(self, stamp, dict.fromkeys(self.experts(), stamp), has_files=False)
 
     def _require_intact_blobs(self, progress: Progress | None) -> None:
         for path in self.files.paths:
             require_intact_blob(path, progress)
 
     def _require_unchanged(self) -> None:
-        if self._first_prints is not None and self._first_prints != self._fingerprint():
+        if self._first_prints is not None and self._first_prints != self._own_fingerprint():
             raise CheckpointError(f"{self.origin} has changed since it was loaded")
 
     @property
@@ -237,6 +273,10 @@ class Checkpoint(WeightSource):
 
     def _fingerprint(self) -> tuple[tuple[str, int, int], ...]:
         return fingerprint([*small_files(self.directory), *self.files.paths])
+
+    def _own_fingerprint(self) -> tuple[tuple[str, int, int], ...]:
+        """Leave out the small files that have been generated from the others."""
+        return fingerprint(list(self.files.paths)) if isinstance(self.files, GgufFiles) else self._fingerprint()
 
     def has_expert(self, expert: ExpertId) -> bool:
         """Return whether the model has this expert."""
@@ -323,7 +363,7 @@ class Checkpoint(WeightSource):
         return self._new_encoder_unit()
 
     def _new_encoder_unit(self) -> EncoderUnit | None:
-        small = processor_files(self.directory)
+        small = processor_files(self.config_directory)
         keys = list(filter(ENCODER_KEY.search, self.layout.ignored))
         return EncoderUnit(small, self.files, keys) if small and keys else None
 

@@ -383,11 +383,11 @@ class _LazyTensor:
 
 def generation_config_of(source: WeightSource) -> GenerationConfig:
     """Read generation_config.json, falling back to config.json as ``from_pretrained`` does."""
-    path = source.directory / "generation_config.json"
+    path = source.config_directory / "generation_config.json"
     options = dict[str, Any]()
     if not path.is_file():
         options = {"config_file_name": "config.json", "_from_model_config": True}
-    with in_utf8(source.directory, CONFIG_FILES) as directory:
+    with in_utf8(source.config_directory, CONFIG_FILES) as directory:
         try:
             found = GenerationConfig.from_pretrained(directory, local_files_only=True, **options)
             ends = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]

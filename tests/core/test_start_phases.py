@@ -7,10 +7,9 @@ from meshmoe.core.process.start_phases import describe_start, start_phase
 
 
 def test_phases_are_listed_by_their_beginning_and_span_all_of_their_parts(monkeypatch):
-    clock = iter(range(1, 100))
+    clock = iter(range(100))
     monkeypatch.setattr(start_phases, "time", SimpleNamespace(monotonic=lambda: next(clock)))
-    for name, value in {"_ORIGIN_S": 0, "_began_s": {}, "_ended_s": {}}.items():
-        monkeypatch.setattr(start_phases, name, value)
+    monkeypatch.setattr(start_phases, "_of_process", start_phases.StartPhases())
     load = start_phase("experts")(lambda: None)
     with start_phase("engine"):
         load()

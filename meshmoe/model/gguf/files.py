@@ -1,6 +1,6 @@
 """Reads GGUF files: finds the files of a model, and parses their metadata and tensor locations.
 
-`small_files_of` converts a model's metadata once into the configuration and tokenizer files that a Hugging Face
+`restore_small_files` converts a model's metadata once into the configuration and tokenizer files that a Hugging Face
 checkpoint has. The rest of the program, and peers, read them from there.
 """
 
@@ -200,8 +200,16 @@ class GgufFiles(TensorFiles):
 
     @property
     def config_places(self) -> list[TensorPlace]:
-        """The small tensors that `small_files_of` reads. They can be anywhere in the files."""
+        """The small tensors that `write_config` reads. They can be anywhere in the files."""
         return [place for name, place in self.places.items() if name.startswith(("rope_freqs.", "rope_factors_"))]
+
+    def with_vocabulary(self) -> GgufFiles:
+        """Return these files with all of their metadata, which may mean opening them again."""
+        if self._has_vocabulary:
+            return self
+        whole = GgufFiles(self.paths)
+        whole.modelfile = self.modelfile
+        return whole
 
     def _scan_gguf(self, path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:
         size_bytes = os.fstat(descriptor).st_size
@@ -316,25 +324,23 @@ def _damage(path: Path, error: Exception) -> str:
     return f"{path} ({format_size(path.stat().st_size)}) is not a whole GGUF file ({reason}); download it again"
 
 
-def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
-    """Return a directory in ``cache_dir`` with the model's config.json and tokenizer files, generated on first use.
-
-    Raises:
-        CheckpointError: The family is not known, or its tokenizer cannot be used.
-    """
+def small_files_place(files: GgufFiles, cache_dir: Path) -> Path:
+    """Return the directory in ``cache_dir`` for the model's config.json and tokenizer files. It may not exist yet."""
     first = files.paths[0]
     prints = repr((_FORMAT, transformers.__version__, str(first.resolve()), fingerprint(list(files.paths))))
     if (modelfile := files.modelfile or modelfile_beside(first)) is not None:
         prints += repr(modelfile)
     if files.from_ollama:
         prints += repr(_OLLAMA_FORMAT)
-    directory = cache_dir / "gguf" / digest_of(prints.encode()).hex()
-    restore_small_files(files, directory)
-    return directory
+    return cache_dir / "gguf" / digest_of(prints.encode()).hex()
 
 
 def restore_small_files(files: GgufFiles, directory: Path) -> None:
-    """Generate the files of `small_files_of` that are missing or damaged. Raises as that does."""
+    """Generate the files of a `small_files_place` that are missing or damaged.
+
+    Raises:
+        CheckpointError: The family is not known, or its tokenizer cannot be used.
+    """
     try:
         generated_directory(directory, partial(_write, files))
     except OSError as error:
@@ -343,8 +349,13 @@ def restore_small_files(files: GgufFiles, directory: Path) -> None:
 
 def _write(files: GgufFiles, directory: Path) -> None:
     modelfile = files.modelfile or modelfile_beside(files.paths[0])
-    if not files._has_vocabulary:
-        files = GgufFiles(files.paths)
+    files = files.with_vocabulary()
+    data = write_config(files, directory)
+    write_converted(directory, (files.metadata, modelfile), partial(_write_tokenizer, data, files.paths[0], modelfile))
+
+
+def write_config(files: GgufFiles, directory: Path) -> Metadata:
+    """Write config.json and generation_config.json from files with their vocabulary. Raises `CheckpointError`."""
     first = files.paths[0]
     data = Metadata(files.metadata, files.tensors)
     try:
@@ -356,7 +367,7 @@ def _write(files: GgufFiles, directory: Path) -> None:
         raise CheckpointError(f"{first}: its metadata is incomplete ({error}); download it again") from error
     _put(directory / "config.json", config)
     _put(directory / "generation_config.json", _generation(data, config))
-    write_converted(directory, (files.metadata, modelfile), partial(_write_tokenizer, data, first, modelfile))
+    return data
 
 
 def _write_tokenizer(data: Metadata, first: Path, modelfile: Modelfile | None, directory: Path) -> None:

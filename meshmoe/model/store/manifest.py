@@ -441,13 +441,16 @@ def remember(
             partial.unlink(missing_ok=True)  # a full disk leaves a partial file
 
 
-def compute_manifest(source: WeightSource, progress: Progress | None, checks: UnitChecks) -> Manifest:
+def compute_manifest(
+    source: WeightSource, progress: Progress | None, checks: UnitChecks, pause: Callable[[], None] = lambda: None
+) -> Manifest:
     """Compute a model's manifest by hashing all of its weights.
 
     Args:
         source: Must have the trunk and every expert.
         progress: Receives the bytes done so far, on this thread.
         checks: Receives the checksums of the trunk and the experts, once all have been read.
+        pause: Called before each read, on any thread. It may block, so that more urgent work has the cores.
 
     Raises:
         CheckpointError: A file cannot be read or is too large.
@@ -456,6 +459,7 @@ def compute_manifest(source: WeightSource, progress: Progress | None, checks: Un
 
     def advance(size_bytes: int) -> None:
         nonlocal done_bytes
+        pause()
         done_bytes += size_bytes
         if progress is not None:
             progress(done_bytes)
@@ -466,6 +470,7 @@ def compute_manifest(source: WeightSource, progress: Progress | None, checks: Un
     hashes: dict[ExpertId, tuple[bytes, list[int]]] = {}
 
     def hash_experts(experts: Sequence[ExpertId]) -> int:
+        pause()
         units = source.read_experts(experts, scratch_buffer)
         size_bytes = len(units) // len(experts)
         for at, expert in enumerate(experts):
@@ -494,13 +499,17 @@ def _batches(layout: Layout) -> Iterator[Sequence[ExpertId]]:
         yield from batched(experts, max(1, _BATCH_BYTES // layer.expert_bytes))
 
 
-def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Mapping[ExpertId, bytes]) -> Manifest:
+def make_manifest(
+    source: WeightSource, trunk_digest: bytes, expert_digests: Mapping[ExpertId, bytes], *, has_files: bool = True
+) -> Manifest:
     """Build a manifest from weight digests that have already been computed. Only the model's small files are read.
+
+    Without ``has_files`` it lists none of those, and so is no valid manifest for peers.
 
     Raises:
         CheckpointError: A small file cannot be read or is too large.
     """
-    files = tuple(_file_entry(path) for path in small_files(source.directory))
+    files = tuple(_file_entry(path) for path in small_files(source.directory)) if has_files else ()
     layout = source.layout
     trunk_tensors = tuple(TensorEntry(key, *source.trunk_spec(key)) for key in layout.trunk)
     entries = tuple(

@@ -169,6 +169,11 @@ class WeightSource(ABC):
         return False
 
     @property
+    def config_directory(self) -> Path:
+        """Like `directory`, but only the configuration's files need to be there."""
+        return self.directory
+
+    @property
     def config(self) -> Any:
         """The transformers configuration."""
         return self.architecture.config

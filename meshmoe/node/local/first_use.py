@@ -1,7 +1,7 @@
 """Lets a model that this machine has never used answer before it is hashed and its packed copy is written.
 
 Both take longer than the rest of the load. The weights are packed into RAM instead, under a provisional digest, and
-the rest follows at a low priority once the first response is out. The packed bytes are the same, and so are the tokens.
+the rest follows between requests, once the first response is out. The packed bytes are the same, and so are the tokens.
 Prompts are saved to disk only under the real digest.
 
 Beside a GPU, the experts' RAM is freed once they have files. A model that does not fit in RAM, or goes to a GPU that
@@ -11,6 +11,7 @@ shares the RAM, needs its files at once, and a shared one its digest.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -27,6 +28,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.forms import may_write_files
 from meshmoe.native.packed_files import DeferredFiles
 from meshmoe.node.engine_plan import EnginePlan, kv_disk_of
+from meshmoe.node.measure.warm_up import until_idle
 from meshmoe.node.served_model import ServedModel
 from meshmoe.state.offers import gpus_of
 from meshmoe.state.settings import NodeSettings
@@ -38,8 +40,12 @@ _MODEL_BYTES_MIN = 128 << 20
 """A smaller model is hashed and written in a fraction of a second."""
 
 _IDLE_S = 1.0
-_BUSY_S_MAX = 30.0
-"""The work begins when the model has been idle for the first of these times, or else after the second."""
+"""The work begins when the model has been idle for this long."""
+
+_BUSY_S_MAX = 300.0
+"""For this long it pauses during requests. A model that is always busy must get its digest too."""
+
+_LOOK_S = 0.05
 
 
 def first_use_bytes(checkpoint: Checkpoint, needs: ModelNeeds, settings: NodeSettings) -> int | None:
@@ -63,19 +69,18 @@ class FirstUse:
         self._waiting = trio.CancelScope()
         self._done = trio.Event()
         self._is_stopped = False
+        self._yields_until_s = time.monotonic() + _BUSY_S_MAX
         model.is_hashed = False
 
     async def run(self) -> None:
         """Do the work. If it fails or is cancelled, the next load does what is left."""
         with self._waiting, trio.move_on_after(_BUSY_S_MAX):
-            await trio.sleep(_IDLE_S)
-            while self._engine.is_computing(within_s=_IDLE_S):  # noqa: ASYNC110 - once
-                await trio.sleep(_IDLE_S / 4)
+            await until_idle(self._engine, _IDLE_S)
         try:
             digest = await self._in_background(self._hash)
             await self._save_prompts(digest)
             if isinstance(files := self._plan.model.files, DeferredFiles):
-                await self._in_background(lambda: files.write(digest, self._require_running))
+                await self._in_background(lambda: files.write(digest, self._yield_to_requests))
                 if self._engine.backend.gpu is not None:
                     await self._map_experts(files)
         except (MeshmoeError, OSError) as error:
@@ -92,7 +97,7 @@ class FirstUse:
         settings = self._plan.settings
         source = self._plan.source
         assert isinstance(source.source, Checkpoint) and source.path is not None
-        digest = source.source.manifest(lambda _: self._require_running(), cache_dir=settings.cache_dir).model_digest
+        digest = source.source.manifest(cache_dir=settings.cache_dir, pause=self._yield_to_requests).model_digest
         note_custody(source.path, settings.state_dir, digest)
         return digest
 
@@ -111,7 +116,7 @@ class FirstUse:
         def exchange() -> None:
             files.map_experts()
             for expert, before in plan.pool.weights().items():
-                self._require_running()
+                self._yield_to_requests()
                 mapped = plan.model.load_expert(plan.files.source, expert)
                 mapped.content = before.content
                 plan.pool.replace(expert, mapped)
@@ -120,7 +125,10 @@ class FirstUse:
         if isinstance(backend := self._engine.backend, NativeBackend):  # It holds the earlier ones until it refreshes.
             self._engine.compute.job_loop.tell(lambda _: backend.refresh(), None)
 
-    def _require_running(self) -> None:
+    def _yield_to_requests(self) -> None:
+        """Block while a request runs, since even a thread of low priority takes the GIL and memory bandwidth."""
+        while not self._is_stopped and time.monotonic() < self._yields_until_s and self._engine.is_computing():
+            time.sleep(_LOOK_S)
         if self._is_stopped:
             raise CheckpointError("the node is stopping")
 

@@ -21,6 +21,7 @@ from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.expert_sets import ExpertSet
 from meshmoe.core.files import is_gguf
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.process.start_phases import StartPhases, start_phase
 from meshmoe.encoders.embedding import Embedder, memory_needed
 from meshmoe.encoders.embedding_files.files import open_embedding_model
 from meshmoe.encoders.vision.encoder import unsupported_reason
@@ -185,12 +186,14 @@ class _LoneLoader:
         self._wanted_bytes = 0
         self._other_bytes = 0
         self._spare_bytes = 0
+        self._phases = StartPhases()
 
     async def load_trunk(self, stack: AsyncExitStack) -> LoadedModel:
         """Reserve memory, which needs only the model's headers, and then read its trunk."""
         path: Path = self._runner.key.path
-        opening = partial(Checkpoint.open, path, cache_dir=self._settings.cache_dir)
-        checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
+        opening = partial(Checkpoint.open, path, cache_dir=self._settings.cache_dir, defers_tokenizer=True)
+        with start_phase("headers"):
+            checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
         stack.callback(close_weights, checkpoint)
         settings = unshared_settings(self._settings, checkpoint.family)
         self._settings = settings
@@ -265,6 +268,7 @@ class _LoneLoader:
         assert runner.kv_cache is not None
         plan.track_weights(runner.account, engine, runner.kv_cache, loader, has_budget=self._has_budget)
         await upload_weights(engine)
+        logger.info("loading %s took %s", plan.source.name, str(self._phases))
         guard = plan.damage_guard(engine)
         checks = FileChecks(plan.files, plan.pool, None, engine, guard, _raise_damage, _never_fetched)
         first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None

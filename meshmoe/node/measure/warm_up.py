@@ -53,22 +53,22 @@ async def warm_up(engine: Engine) -> None:
     """Run the shapes of passes that requests will need, whenever none is running. Does nothing without a GPU."""
     if engine.backend.gpu is None:
         return
-    await until_idle(engine)
+    await until_idle(engine, IDLE_S)
     with _logging_failure():
         for lengths, count in _shapes(engine):
             if engine.is_computing():
-                await until_idle(engine)
+                await until_idle(engine, IDLE_S)
             pools = engine.backend.blocks, engine.backend.blocks.states
             if engine.backend.gpu is not None and all(pool is None or count <= pool.available for pool in pools):
                 await engine.compute.run(Priority.PREFILL, _passes, engine, lengths, count)
 
 
-async def until_idle(engine: Engine) -> None:
-    """Wait until an engine has computed nothing for `IDLE_S` from now on."""
-    with trio.move_on_after(IDLE_S) as scope:
+async def until_idle(engine: Engine, idle_s: float) -> None:
+    """Wait until an engine has computed nothing for so long, from now on."""
+    with trio.move_on_after(idle_s) as scope:
         while True:
             if engine.is_computing():
-                scope.deadline = trio.current_time() + IDLE_S
+                scope.deadline = trio.current_time() + idle_s
             await trio.sleep(_LOOK_S)
 
 
