@@ -5,7 +5,6 @@ Responses stream as newline-delimited JSON unless the request sets ``stream`` to
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Sequence
 from itertools import groupby
@@ -23,9 +22,9 @@ from meshmoe.api.openai.chat import ask, call_id, content_logprobs
 from meshmoe.api.prompt.encoder import PromptEncoder, use_encoder
 from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
+    answer_format,
     output_check,
     read_request,
-    schema_of,
 )
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, ollama_durations, respond
@@ -249,16 +248,16 @@ async def _complete(
 ) -> ASGIApp:
     fields = with_stop_tokens(GenerationFields(**_sampling(body)), stops)
     encoder.api_defaults = _API_DEFAULTS
-    schema = schema_of(fields)
+    schema, grammar = await answer_format(fields)
     generations = encoder.generations(
         fields,
         ids,
         logprobs=(body.top_logprobs or 0) if body.logprobs else None,
-        grammar=None if schema is None else json.dumps(schema),
+        grammar=grammar,
         dropped=DroppedInput(tokens=dropped_tokens),
     )
     dialect = OllamaDialect(encoder.model, body, None, ids)
-    dialect.check = output_check(fields, generations[0].sampling)
+    dialect.check = output_check(schema, generations[0].sampling)
     return await respond(request, generations, dialect, stream=body.stream is not False)
 
 

@@ -14,30 +14,27 @@ from meshmoe.chat.content import AttachedImages, Content, attachments_of, with_a
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.chat.reasoning import ON, effort_of, sets_reasoning, switches_in
+from meshmoe.chat.schema.normalize import SchemaError, normalize
+from meshmoe.chat.schema.shapes import Schema
 
 type ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
 
-
-class Schema(msgspec.Struct, frozen=True):
-    """The parts of a JSON schema that are validated here."""
-
-    type: str | list[str] | None = None
-    properties: dict[str, Schema | bool] | None = None
-    required: list[str] | None = None
-    enum: list[Any] | None = None
-    anyOf: list[Schema | bool] | None = None  # noqa: N815
-    oneOf: list[Schema | bool] | None = None  # noqa: N815
-    allOf: list[Schema | bool] | None = None  # noqa: N815
+_NO_PARAMETERS = {"type": "object", "properties": {}}
 
 
 def _without_nulls(schema: Any) -> Any:
-    """Remove the schema keywords whose value is null. Some languages serialize absent fields that way."""
+    """Remove the schema keywords whose value is null. Some languages serialize absent fields that way.
+
+    Chat templates print a schema, and expect a keyword that is present to have a value.
+    """
     if isinstance(schema, list):
         return [_without_nulls(each) for each in schema]
     if not isinstance(schema, dict):
         return schema
-    kept = ("const", "default")
-    return {name: _without_nulls(each) for name, each in schema.items() if each is not None or name in kept}
+    present = {name: each for name, each in schema.items() if each is not None or name in ("const", "default")}
+    return {
+        name: each if name in ("const", "default", "enum") else _without_nulls(each) for name, each in present.items()
+    }
 
 
 class FunctionTool(msgspec.Struct, frozen=True):
@@ -48,9 +45,6 @@ class FunctionTool(msgspec.Struct, frozen=True):
         description: A description for the model.
         parameters: The JSON schema of the arguments object. If absent, the function takes no arguments.
         strict: Whether the schema is enforced with a grammar.
-
-    Raises:
-        RequestError: ``parameters`` is not a JSON schema.
     """
 
     name: ToolName
@@ -58,13 +52,17 @@ class FunctionTool(msgspec.Struct, frozen=True):
     parameters: dict[str, Any] | None = None
     strict: bool | None = None
 
-    def __post_init__(self) -> None:
-        """Check the schema."""
-        msgspec.structs.force_setattr(self, "parameters", _without_nulls(self.parameters))
+    def schema(self) -> Schema:
+        """Return the normalized schema of the arguments.
+
+        Raises:
+            RequestError: The tool is strict, and its schema cannot be enforced.
+        """
         try:
-            msgspec.convert(self.parameters, Schema | None)
-        except msgspec.ValidationError as error:
-            raise wrong("tools", f"the parameters of {self.name} are not a JSON schema: {error}") from None
+            return normalize(self.parameters or _NO_PARAMETERS, is_strict=bool(self.strict), is_arguments=True)
+        except SchemaError as error:
+            advice = "change the schema, or make the tool not strict"
+            raise wrong("tools", f"in the parameters of {self.name}, {error}; {advice}") from None
 
 
 class GrammarFunction(FunctionTool, frozen=True):
@@ -381,5 +379,5 @@ def _definition(function: FunctionTool) -> dict[str, Any]:
     return {
         "name": function.name,
         "description": function.description or "",
-        "parameters": function.parameters or {"type": "object", "properties": {}},
+        "parameters": _without_nulls(function.parameters or _NO_PARAMETERS),
     }

@@ -3,37 +3,37 @@
 The engine samples only tokens that the grammar allows. The grammar uses the model's own syntax for a turn, so the
 output is parsed like any other answer. Text around the calls is free, except that nothing in it may begin a call.
 
-For JSON schemas:
+`meshmoe.chat.schema` says what a schema means. The syntax of a call narrows that further:
 
-- Keywords that cannot be enforced (``not``, ``if``, ``uniqueItems``) are rejected. In a format whose arguments are not
-  JSON, they are checked afterwards at the top level and on strings, as is ``format``, and in Gemma's everywhere.
-- If a schema lists ``properties`` and says nothing about additional ones, none are generated.
 - A string that is not escaped cannot contain a tag that would end it or begin the next argument.
 - If a string that is not quoted has a pattern or a limit on its length, and its argument may also be a list or an
   object, it cannot begin like one.
-- The keys of a JSON answer have the schema's order. Those of a call may have any, except in an object with more than 64
-  members, or one that limits their number and allows both listed and other ones.
+- The keys of a JSON answer have the schema's order, unless their number is limited. Those of a call may have any,
+  except in an object with more than 64 members.
 - After 64 digits, a number ends as soon as its schema allows. The same applies to a string whose pattern allows digits
   but no letters. Strings and arrays are limited only by ``maxLength``, ``maxItems`` and ``max_tokens``.
-- Non-standard formats (``path``, ``binary``) only describe a value. The lookaheads, lookbehinds and backreferences of a
-  pattern are checked afterwards, by `meshmoe.chat.tools.output_check`.
+- A number with bounds has no exponent. One that rounding could make invalid has at most 15 digits.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
-from meshmoe.chat.argument_grammar import arguments_grammar
+from meshmoe.chat.argument_grammar import argument_grammar
 from meshmoe.chat.chat_body import FunctionTool
+from meshmoe.chat.errors import wrong
 from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of
+from meshmoe.chat.schema.shapes import ANY_OBJECT, Schema
 from meshmoe.chat.tools.call_syntax import ToolCallFormat
-from meshmoe.chat.tools.schemas import closed, without_annotations
+from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX
+from meshmoe.chat.value_grammar import ValueGrammar, answer_grammar
 
-_SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 _SPACES = r"/\s{1,16}/?"
 """Whitespace between the parts of a turn. Without a limit, a weak model could generate it forever."""
+
+_LENIENT_BYTES_MAX = GRAMMAR_BYTES_MAX // 8
+"""Tools that are not strict get rules only up to this size of the grammar, so that it is never refused for them."""
 
 
 def grammar(
@@ -41,13 +41,13 @@ def grammar(
     form: ToolCallFormat | None,
     opening: str,
     tools: Sequence[FunctionTool],
-    schema: dict[str, Any] | None,
+    schema: Schema | None,
     *,
     required: bool,
     one_call: bool,
     is_subset: bool = False,
 ) -> str | None:
-    """Return the JSON schema or Lark grammar that the output must follow, or None if it is unconstrained.
+    """Return the Lark grammar that the output must follow, or None if it is unconstrained.
 
     Args:
         tokenizer: The model's tokenizer.
@@ -58,9 +58,12 @@ def grammar(
         required: Whether a tool call is required.
         one_call: Whether at most one call is allowed.
         is_subset: Whether the prompt lists other tools too, which must not be called.
+
+    Raises:
+        RequestError: A strict tool's schema cannot be enforced.
     """
     if schema is not None and (form is None or (not tools and not form.reasons(tokenizer))):
-        return json.dumps(schema)
+        return answer_grammar(schema)
     tools = tools if form is not None and form.calls_tools else ()
     is_limited = any(required or tool.strict or is_subset for tool in tools)
     if form is None or not (schema is not None or is_limited):
@@ -89,18 +92,30 @@ class _Turn(LarkWriter):
     def __init__(
         self, tokenizer: Any, form: ToolCallFormat, opening: str, tools: Sequence[FunctionTool], *, one_call: bool
     ) -> None:
-        super().__init__(tokenizer)
+        super().__init__(tokenizer.added_tokens_encoder)
         self._form = form
         self._opening = opening
         self._reasons = form.reasons(tokenizer)
-        self._arguments = {tool.name: self.rule(arguments_grammar(self, form, tool)) for tool in tools}
+        self._writer = argument_grammar(self, form)
+        self._arguments = {tool.name: self.rule(self._arguments_of(tool)) for tool in tools}
         self._one_call = one_call or not form.parallel
 
-    def document(self, schema: dict[str, Any]) -> str:
+    def _arguments_of(self, tool: FunctionTool) -> str:
+        """Match a tool's arguments. Unless it is strict, any will do where its schema cannot be followed."""
+        before = self.checkpoint()
+        found = self._writer.expression(tool.schema())
+        if tool.strict and not found:
+            problem = "required at # names a parameter whose name or values this model's call format cannot express"
+            raise wrong("tools", f"in the parameters of {tool.name}, {problem}; avoid tags, quotes and brackets")
+        if tool.strict or (found and self.size_bytes <= _LENIENT_BYTES_MAX):
+            return found
+        self.roll_back(before)
+        self._writer = argument_grammar(self, self._form)
+        return self._writer.expression(ANY_OBJECT)
+
+    def document(self, schema: Schema) -> str:
         """Match an answer that is a JSON document."""
-        options = {**_SPACING, "lenient": False}
-        compiled = json.dumps({**closed(without_annotations(schema)), "x-guidance": options})
-        return f"{self.text(self._form.answer)} %json {compiled}"
+        return f"{self.text(self._form.answer)} {ValueGrammar(self).expression(schema)}"
 
     def thoughts(self) -> str:
         """Match the reasoning, if the model may still start it or the prompt ends inside it."""

@@ -11,10 +11,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterable, Sequence
-from itertools import groupby
-from typing import Any
+from itertools import groupby, islice
 
 ANY_TEXT = "/(?s:.*)/"
+_ANY_BYTES = r"~/[^\s\S]/"
+"""Once an unwanted text has occurred, the lexer sees at once that the negation of this matches nothing. With
+`ANY_TEXT`, invalid UTF-8 would remain, and ruling that out can exceed the lexer's limits."""
 _SOME_TEXT = "/(?s:.+)/"
 _BETWEEN_TAGS = re.compile(r"(?<=[>\]])(\s+)(?=[<\[])")
 _PLACEHOLDERS = {"INDEX": "/[0-9]+/", "IDENTIFIER": "/[A-Za-z0-9]{1,32}/"}
@@ -30,29 +32,45 @@ def one_of(choices: Iterable[str]) -> str:
     return f"({' | '.join(dict.fromkeys(choices))})"
 
 
+def not_starting(unwanted: Iterable[str]) -> str:
+    """Return the part of a lexeme that rules out any text that begins with one of these expressions."""
+    return f"~({one_of(unwanted)} {_ANY_BYTES})"
+
+
 def without(unwanted: Iterable[str]) -> str:
     """Return the part of a lexeme that rules out any text with these expressions in it."""
-    return f"~({ANY_TEXT} {one_of(unwanted)} {ANY_TEXT})"
+    return f"~({ANY_TEXT} {one_of(unwanted)} {_ANY_BYTES})"
 
 
 class LarkWriter:
     """Collects the rules of a grammar. Its methods return expressions that may refer to them.
 
-    Attributes:
+    Args:
         marks: The ids of the model's added tokens.
     """
 
-    def __init__(self, tokenizer: Any) -> None:
-        self.marks: dict[str, int] = tokenizer.added_tokens_encoder
+    def __init__(self, marks: dict[str, int]) -> None:
+        self.marks = marks
         longest_first = sorted(self.marks, key=len, reverse=True)
         self._split = re.compile("(" + "|".join(map(re.escape, longest_first)) + ")")
         self._rules: list[str] = []
         self._names: dict[tuple[str, str], str] = {}
         self._count = 0
+        self.size_bytes = 0
+        """The size of the rules so far."""
+        self._options: list[str] = []
 
     def grammar(self, start: str) -> str:
         """Return the complete grammar with ``start`` as its start rule."""
-        return "\n".join([f"start: {start}", *self._rules])
+        return "\n".join([f"start: {start}", *self._rules, *self._options])
+
+    def expect_token_after_intersection(self) -> None:
+        """Prepare for an added token right after a lexeme with several conditions.
+
+        The lexer may not notice that such a lexeme cannot go on, and llguidance then fails when it tries to force the
+        token. Without forcing, the same texts are allowed, but the model chooses how fixed text is tokenized.
+        """
+        self._options = ['%llguidance {"no_forcing": true}']
 
     def new_name(self, stem: str = "rule") -> str:
         """Return an unused name, for a rule that is referred to before `define` is called."""
@@ -62,6 +80,17 @@ class LarkWriter:
     def define(self, head: str, body: str) -> None:
         """Add a rule. ``head`` is its name, with any attribute or parameter."""
         self._rules.append(f"{head}: {body}")
+        self.size_bytes += len(self._rules[-1].encode()) + 1
+
+    def checkpoint(self) -> tuple[int, int, int]:
+        """Return the state for `roll_back`."""
+        return len(self._rules), len(self._names), self.size_bytes
+
+    def roll_back(self, checkpoint: tuple[int, int, int]) -> None:
+        """Remove the rules that have been added since a `checkpoint`."""
+        rules, names, self.size_bytes = checkpoint
+        del self._rules[rules:]
+        self._names = dict(islice(self._names.items(), names))
 
     def rule(self, body: str) -> str:
         """Return the name of a rule with this body."""
@@ -143,6 +172,7 @@ class LarkWriter:
             return f"{self.free_text(stops, ending=first)} {self.text(end.removeprefix(first))}"
         text = " & ".join([*patterns, without(map(literal, stops))])
         if first in self.marks:
+            self.expect_token_after_intersection()
             return f"{self.lexeme(text)} {self.text(end)}"
         return f"{self.lexeme(f'({text}) {literal(first)}')} {self.text(end.removeprefix(first))}"
 

@@ -20,7 +20,7 @@ _msgpack: Any = msgpack  # It ships no types.
 DEPTH_MAX = 100
 """The most arrays and objects that may enclose each other. A schema takes two to five for each of its objects.
 
-A higher limit leaves too little room below llguidance's, which is 128, and below Python's 1000 frames.
+A higher limit leaves too little room below Python's 1000 frames.
 """
 
 _PIECE_BYTES = 1 << 15

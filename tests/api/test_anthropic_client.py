@@ -214,7 +214,7 @@ def test_an_effort_without_thinking_means_no_reasoning(client: anthropic.Anthrop
 def test_an_answer_in_a_schema(client: anthropic.Anthropic, chatty: Served, field: str) -> None:
     form = {"type": "json_schema", "schema": {"type": "object", "properties": {"degrees": {"type": "integer"}}}}
     client.messages.create(**ASK, extra_body={field: form if field == "output_format" else {"format": form}})
-    assert '"degrees"' in chatty.service.requests[0].sampling.json_schema
+    assert "degrees" in chatty.service.requests[0].sampling.json_schema
 
 
 def test_a_summary_is_refused(client: anthropic.Anthropic) -> None:

@@ -247,10 +247,10 @@ def test_the_schema_touches_no_logprob(client: openai.OpenAI) -> None:
 @pytest.mark.parametrize(
     ("schema", "words"),
     [
-        ({"type": "objet"}, "objet"),
-        ({"type": "string", "pattern": "("}, "unclosed group"),
+        ({"type": "objet"}, "type at # names no JSON type"),
+        ({"type": "string", "pattern": "("}, "pattern at # is not a regular expression"),
         ({"type": "array", "uniqueItems": True}, "uniqueItems"),
-        ({"$ref": "http://192.0.2.1/schema"}, "does not fetch"),
+        ({"$ref": "http://192.0.2.1/schema"}, "$ref at # names nothing inside this schema"),
         ({"enum": ["x" * 270_000]}, "larger than 256 KiB"),
     ],
 )
@@ -294,11 +294,11 @@ def test_a_required_call_is_a_call(served: Served, monkeypatch: pytest.MonkeyPat
             arguments = json.loads(call["function"]["arguments"])
             assert arguments["unit"] in ("C", "F")
             assert 1 <= arguments["days"] <= 7
-        parameters["properties"]["days"]["not"] = {"const": 3}
+        parameters["properties"]["days"] = {"type": "array", "contains": {"const": 3}}
         asked["tools"][0]["function"]["strict"] = True
         error = client.post("/v1/chat/completions", json=asked).json()["error"]
     assert (error["param"], error["code"]) == ("tools", "invalid_value")
-    assert "not" in error["message"]
+    assert "get_weather, contains at #/properties/days cannot be enforced" in error["message"]
 
 
 def test_echo_with_logprobs_scores_the_prompt_streamed_or_not(client: openai.OpenAI) -> None:

@@ -10,6 +10,8 @@ import pytest
 import trio
 
 import meshmoe
+from meshmoe.chat.schema.normalize import normalize
+from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.client import AsyncMesh, Mesh, NoNodeError
 from meshmoe.core.errors import CapacityError, ConfigError, MeshmoeError, RequestError
 from tests.api.chatting import ChattingService
@@ -88,8 +90,8 @@ class Person(msgspec.Struct):
 @pytest.mark.parametrize("schema", [Person, msgspec.json.schema(Person)])
 def test_schemas_of_types(mesh: Mesh, service: ScriptedService, schema: Any) -> None:
     mesh.complete("Who?", max_tokens=2, schema=schema)
-    sent = msgspec.json.decode(service.requests[-1].sampling.json_schema or "")
-    assert sent["$defs"]["Person"]["properties"] == {"name": {"type": "string"}}
+    expected = {"type": "object", "properties": {"name": {"type": "string"}}, "required": ["name"]}
+    assert service.requests[-1].sampling.json_schema == answer_grammar(normalize(expected, is_strict=True))
 
 
 def test_status(mesh: Mesh) -> None:

@@ -12,6 +12,7 @@ import string
 from collections.abc import Container, Sequence
 from typing import Any
 
+import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -51,6 +52,7 @@ from meshmoe.chat.chat_body import (
 from meshmoe.chat.control_tokens import without_escapes
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.schema.shapes import Schema
 from meshmoe.chat.tools.model_formats import structural_tokens, tool_format_of
 from meshmoe.chat.tools.output_check import CheckedTool
 from meshmoe.chat.tools.parser import MessageReader, Part, ToolCall
@@ -124,17 +126,25 @@ async def ask(
     forbidden = {tool["function"]["name"] for tool in tools} - {tool.name for tool in callable_tools}
     named = isinstance(body.tool_choice, NamedToolChoice)
     one_call = named or body.parallel_tool_calls is False
-    schema = schema_of(body)
-    follows = grammar(
-        tokenizer,
-        form,
-        without_escapes(prompt.opening),
-        callable_tools,
-        schema,
-        required=is_call_required(body),
-        one_call=one_call,
-        is_subset=bool(forbidden),
-    )
+
+    def read_schemas() -> tuple[Schema | None, dict[str, Schema], str | None]:
+        schema = schema_of(body)
+        follows = grammar(
+            tokenizer,
+            form,
+            without_escapes(prompt.opening),
+            callable_tools,
+            schema,
+            required=is_call_required(body),
+            one_call=one_call,
+            is_subset=bool(forbidden),
+        )
+        return schema, {tool.name: tool.schema() for tool in callable_tools}, follows
+
+    if callable_tools or body.response_format:
+        schema, schemas, follows = await trio.to_thread.run_sync(read_schemas, abandon_on_cancel=True)
+    else:
+        schema, schemas, follows = read_schemas()
     if follows is None and forbidden and not callable_tools and form is not None:
         follows = without_calls(tokenizer, form, without_escapes(prompt.opening))
     opening = without_escapes(prompt.text if own_template else prompt.opening)
@@ -154,9 +164,9 @@ async def ask(
         generations = [replace(each, sampling=replace(each.sampling, special_tokens=marks)) for each in generations]
     grammars = {tool.name: tool.lark for tool in callable_tools if isinstance(tool, GrammarFunction)}
     checked = [
-        CheckedTool(tool.name, tool.parameters or {}, bool(tool.strict), grammars.get(tool.name))
+        CheckedTool(tool.name, schemas[tool.name], grammars.get(tool.name))
         for tool in callable_tools
-        if tool.strict or is_call_required(body) or tool.name in grammars
+        if tool.strict or tool.name in grammars
     ]
     readers = [
         MessageReader(
@@ -164,12 +174,13 @@ async def ask(
             form,
             opening,
             tools,
+            schemas=schemas,
             going_on=bool(body.continue_final_message),
             one_call=one_call,
             special_tokens=special_tokens(tokenizer, marks) if marks else None,
             json_answer=schema is not None,
             forbidden=forbidden,
-            check=output_check(body, generation.sampling, checked),
+            check=output_check(schema, generation.sampling, checked),
         )
         for generation in generations
     ]

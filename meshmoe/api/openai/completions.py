@@ -6,7 +6,6 @@ one choice, which is a `ChoiceShape`.
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from abc import ABC, abstractmethod
@@ -25,10 +24,10 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 from meshmoe.api.prompt.encoder import use_encoder
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
+    answer_format,
     listed_prompts,
     output_check,
     read_request,
-    schema_of,
 )
 from meshmoe.api.response_types import (
     ChatChoice,
@@ -98,8 +97,7 @@ async def completions(request: Request) -> ASGIApp:
             code="invalid_value",
         )
     token_ids = body.meshmoe is not None and body.meshmoe.token_ids
-    schema = schema_of(body)
-    grammar = None if schema is None else json.dumps(schema)
+    schema, grammar = await answer_format(body)
     generations: list[GenerationRequest] = []
     shapes: list[ChoiceShape] = []
     prompt_tokens = 0
@@ -130,7 +128,7 @@ async def completions(request: Request) -> ASGIApp:
                     logprobs=body.logprobs,
                     token_ids=token_ids,
                     scores_prompt=scores_prompt,
-                    check=output_check(body, sampling),
+                    check=output_check(schema, sampling),
                 )
             )
     dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)

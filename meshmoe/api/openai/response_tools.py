@@ -34,7 +34,7 @@ class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
         """Convert the tool to a function called ``name``. Returns None for a server-side tool.
 
         Raises:
-            RequestError: Its type is unknown, or its parameters are not a JSON schema.
+            RequestError: Its type is unknown.
         """
         if self.type == "function":
             return FunctionTool(name, self.description, self.parameters, self.strict)

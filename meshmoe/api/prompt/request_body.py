@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import msgspec
+import trio
 from starlette.requests import Request
 
 from meshmoe.api.prompt.json_body import decode_json
@@ -20,9 +21,11 @@ from meshmoe.chat.fields import (
     JsonSchema,
     JsonSchemaFormat,
 )
+from meshmoe.chat.schema.normalize import SchemaError, normalize
+from meshmoe.chat.schema.shapes import Schema
 from meshmoe.chat.settings import Settings
 from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
-from meshmoe.chat.tools.schemas import closed, without_annotations
+from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams
@@ -83,7 +86,7 @@ def sampling_params(
         room_tokens: How many tokens fit into the context after the prompt. A larger ``max_tokens`` is reduced to this.
         logprobs: How many alternatives to report for each token, or None for no log-probabilities.
         template_stops: The stop strings of the chat format, added to the client's.
-        grammar: The JSON schema or Lark grammar that the output must follow.
+        grammar: The Lark grammar that the output must follow.
 
     Raises:
         RequestError: ``max_tokens`` or ``drafts`` is invalid.
@@ -139,19 +142,31 @@ def listed_prompts(given: str | Sequence[str | int | list[int]], field: str, cod
     return cast("list[str | list[int]]", [given] if isinstance(given, str) or kinds == {int} else given)
 
 
-def schema_of(body: GenerationFields) -> dict[str, Any] | None:
-    """Return the schema for the output's grammar, or None. The engine checks whether it can be enforced.
+def schema_of(body: GenerationFields) -> Schema | None:
+    """Return the normalized schema of ``response_format``, or None. Call it in a worker thread.
 
     Raises:
-        RequestError: The format is ``json_schema`` but the schema is missing.
+        RequestError: The schema is missing, or cannot be enforced.
     """
     schema = _sent_schema(body)
-    return None if schema is None else closed(without_annotations(schema))
+    try:
+        return None if schema is None else normalize(schema, is_strict=True)
+    except SchemaError as error:
+        raise wrong("response_format", f"{error}; change the schema") from None
 
 
-def output_check(body: GenerationFields, sampling: SamplingParams, tools: Sequence[CheckedTool] = ()) -> OutputCheck:
-    """Return the check for what the grammar of one choice cannot enforce. Raises as `schema_of`."""
-    return OutputCheck(_sent_schema(body), tools, has_stops=bool(sampling.stop or sampling.stop_token_ids))
+async def answer_format(body: GenerationFields) -> tuple[Schema | None, str | None]:
+    """Return `schema_of` and its grammar, for an output that has neither reasoning nor calls. Raises as `schema_of`."""
+    if _sent_schema(body) is None:
+        return None, None
+    schema = await trio.to_thread.run_sync(schema_of, body, abandon_on_cancel=True)
+    assert schema is not None
+    return schema, await trio.to_thread.run_sync(answer_grammar, schema, abandon_on_cancel=True)
+
+
+def output_check(schema: Schema | None, sampling: SamplingParams, tools: Sequence[CheckedTool] = ()) -> OutputCheck:
+    """Return the final check of one choice."""
+    return OutputCheck(schema, tools, has_stops=bool(sampling.stop or sampling.stop_token_ids))
 
 
 def _sent_schema(body: GenerationFields) -> dict[str, Any] | None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from meshmoe.chat.schema.shapes import ANY_OBJECT, Schema
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, Ending, ToolCallFormat
 from meshmoe.chat.tools.partial_calls import (
     PartialCall,
@@ -50,7 +51,7 @@ def _json_call_head(text: str) -> tuple[str, int] | None:
 
 
 def parser_for(
-    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, dict[str, Any]]
+    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, Schema]
 ) -> PartialCall | None:
     """Return a parser for the first call of a region, or None if the call cannot be parsed before it is complete.
 
@@ -67,11 +68,11 @@ def parser_for(
         return PartialJsonCall(name, 0)
     if GEMMA_QUOTE in form.more_marks:
         return PartialGemmaCall(name, 0)
-    return None if form.nested else PartialXmlCall(name, form, schemas.get(name, {}))
+    return None if form.nested else PartialXmlCall(name, form, schemas.get(name, ANY_OBJECT))
 
 
 def parse_calls(
-    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, dict[str, Any]], ending: Ending
+    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, Schema], ending: Ending
 ) -> tuple[Calls, str]:
     """Return the calls of a complete region, and the text after them. See `parser_for`."""
     if name is None:
@@ -79,7 +80,9 @@ def parse_calls(
     parser = parser_for(text, name, form, schemas)
     if parser is None:
         is_whole = ending == "tag" and is_well_nested(text)
-        return [(name, nested_arguments(text, schemas.get(name, {})) if is_whole else invalid_arguments(text))], ""
+        return [
+            (name, nested_arguments(text, schemas.get(name, ANY_OBJECT)) if is_whole else invalid_arguments(text))
+        ], ""
     brackets = ("{", "(") if isinstance(parser, PartialGemmaCall) else ("{",)
     if isinstance(parser, PartialJsonCall) and ending != "length" and not text.lstrip().startswith(brackets):
         return [(name, _free_text(text))], ""

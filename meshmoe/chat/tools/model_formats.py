@@ -493,7 +493,7 @@ _LLAMA_PYTHON = replace(
     _LLAMA,
     marks=("[func_name1(",),
     template=_template(
-        {"open_pattern": r"(?=\[[\w.-]+\((?:\w+\s*=|\)\s*[\],]))"},
+        {"open_pattern": r"(?=\[[\w.-]+\((?:[\w.$@/-][\w .$@/:\[\]-]*\s*=|\)\s*[\],]))"},
         ["<|python_tag|>", "<|python_start|>", "<|python_end|>", "<|eom_id|>"],
     ),
     call=("NAME(", ")"),

@@ -1,4 +1,7 @@
-"""Checks finished answers and tool calls against the parts of their schemas that a grammar cannot enforce."""
+"""Checks finished answers and tool calls against their normalized schemas, and custom tools against their grammars.
+
+Whatever a schema's grammar admits fits. The check matters where no grammar applies, as in a model's own call format.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +12,20 @@ from typing import Any, NamedTuple
 from llguidance import LLMatcher, LLTokenizer
 
 from meshmoe.chat.errors import wrong
-from meshmoe.chat.tools.alternatives import UNENFORCEABLE
+from meshmoe.chat.schema.fitting import misfit
+from meshmoe.chat.schema.shapes import Schema
 from meshmoe.chat.tools.compiling import LARK_BYTES_MAX, compile_grammar
-from meshmoe.chat.tools.fitting import REASON_CHARS_MAX, error_line, misfit
 from meshmoe.chat.tools.partial_calls import is_valid
 from meshmoe.core.nesting import NestingError, parse_lenient_json
 
-_INEXACT = UNENFORCEABLE | {"pattern", "patternProperties", "format", "oneOf", "minProperties", "maxProperties"}
-"""The keywords that some grammars enforce only in part. A schema without them needs no check."""
+_REASON_CHARS_MAX = 300
 
 
 class CheckedTool(NamedTuple):
-    """A tool whose calls must fit its schema, or whose argument ``input`` must follow the grammar ``lark``.
-
-    Unless it is strict, formats and a malformed schema are not checked.
-    """
+    """A tool whose calls must fit its ``schema``, or whose argument ``input`` must follow the grammar ``lark``."""
 
     name: str
-    parameters: dict[str, Any]
-    is_strict: bool
+    schema: Schema
     lark: str | None = None
 
 
@@ -35,7 +33,7 @@ class OutputCheck:
     """Checks one choice of a response.
 
     Args:
-        schema: The schema of an answer that is not a call, as the client sent it; None for any text.
+        schema: The schema of an answer that is not a call, or None for any text.
         tools: The tools whose calls are checked.
         has_stops: Whether a stop string or token can end the answer before its grammar does.
 
@@ -44,7 +42,7 @@ class OutputCheck:
     """
 
     def __init__(
-        self, schema: dict[str, Any] | None = None, tools: Sequence[CheckedTool] = (), *, has_stops: bool = False
+        self, schema: Schema | None = None, tools: Sequence[CheckedTool] = (), *, has_stops: bool = False
     ) -> None:
         self._schema = schema
         self._tools = {tool.name: tool for tool in tools}
@@ -66,7 +64,7 @@ class OutputCheck:
             return
         what = f"the call of {name}"
         value = json.loads(arguments)
-        _require_fit(value, tool.parameters, "tools", what, is_strict=tool.is_strict)
+        _require_fit(value, tool.schema, "tools", what)
         if name in self._matchers and not _follows(value, self._matchers[name].deep_copy()):
             advice = "that cannot be enforced during generation, so try again"
             raise wrong("tools", f"{what} does not follow its grammar; {advice}", "schema_violation")
@@ -89,7 +87,7 @@ class OutputCheck:
                 problem = "it ended the answer before the JSON was complete"
                 raise wrong("stop", f"{problem}: remove it from the request, or from the model's Modelfile") from None
             return
-        _require_fit(value, self._schema, "response_format", "the answer", is_strict=True)
+        _require_fit(value, self._schema, "response_format", "the answer")
 
 
 def _matcher(name: str, lark: str) -> LLMatcher:
@@ -98,7 +96,7 @@ def _matcher(name: str, lark: str) -> LLMatcher:
         raise wrong("tools", f"the grammar of {name} is larger than {LARK_BYTES_MAX >> 10} KiB: simplify it")
     matcher = compile_grammar(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark))
     if matcher.is_error():
-        reason = matcher.get_error().partition("\n")[0][:REASON_CHARS_MAX]
+        reason = matcher.get_error().partition("\n")[0][:_REASON_CHARS_MAX]
         raise wrong("tools", f"the grammar of {name} is not valid Lark: {reason}")
     return matcher
 
@@ -110,16 +108,8 @@ def _follows(arguments: Any, matcher: LLMatcher) -> bool:
     return matcher.consume_tokens(list(text.encode(errors="replace"))) and matcher.is_accepting()
 
 
-def _require_fit(value: Any, schema: dict[str, Any], field: str, what: str, *, is_strict: bool) -> None:
-    text = json.dumps(schema)
-    if not any(f'"{keyword}":' in text for keyword in _INEXACT):
-        return
-    try:
-        problem = misfit(value, schema, checks_formats=is_strict)
-    except ValueError as error:
-        if is_strict:
-            raise wrong(field, f"{what} cannot be checked against its schema: {error_line(error)}") from None
-        return
-    if problem:
-        advice = "that rule cannot be enforced during generation, so state it in the prompt, and try again"
-        raise wrong(field, f"{what} does not fit its schema {problem}; {advice}", "schema_violation")
+def _require_fit(value: Any, schema: Schema, field: str, what: str) -> None:
+    place = misfit(value, schema)
+    if place is not None:
+        problem = f"{what} does not fit its schema at {place[:_REASON_CHARS_MAX] or '/'}"
+        raise wrong(field, f"{problem}; try again", "schema_violation")

@@ -21,16 +21,17 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
+from meshmoe.chat.schema.normalize import normalize
+from meshmoe.chat.schema.shapes import ANY_VALUE, Schema
 from meshmoe.chat.tools.call_syntax import Ending, ReasoningMarks, ToolCallFormat
 from meshmoe.chat.tools.calls import Calls, calls_in, parse_calls, parser_for
 from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_valid
 from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
-from meshmoe.chat.tools.schemas import parameters_of, typed
 from meshmoe.chat.tools.stray_tags import StrayTagFilter
 from meshmoe.core.nesting import check_value
 
@@ -78,6 +79,7 @@ class MessageReader:
         form: The model's output format, used if the tokenizer has no response template.
         opening: The start of the message that the chat template has already emitted.
         tools: The tools as the template received them. Their schemas give the types of unquoted arguments.
+        schemas: The normalized schemas of those tools whose calls follow a grammar.
         going_on: Whether the message continues an assistant prefill.
         one_call: Whether to drop all calls after the first.
         special_tokens: A pattern for the special tokens to hide from the client.
@@ -94,6 +96,7 @@ class MessageReader:
         opening: str,
         tools: Sequence[dict[str, Any]] = (),
         *,
+        schemas: Mapping[str, Schema] | None = None,
         going_on: bool = False,
         one_call: bool = False,
         special_tokens: re.Pattern[str] | None = None,
@@ -113,11 +116,11 @@ class MessageReader:
         self._call_opening: dict[str, Any] | None = None
         """The event that has opened the current tool call region."""
         self._partial: PartialCall | None = None
-        self._tools = typed(tools)
+        self._schemas = _schemas_of([tool["function"] for tool in tools], schemas or {})
+        self._tools = [_typed(name, schema) for name, schema in self._schemas.items()]
         self._parser = RegionParser(template, opening, tools=self._tools) if template else None
         self._answer_template = _answer_template(self._form) if self._form and not going_on else None
         """The template to switch to once the answer has begun. None if there is none, or after the switch."""
-        self._schemas = {tool["function"]["name"]: parameters_of(tool["function"]) for tool in tools}
         self._special = special_tokens
         self._calls_max = 1 if one_call else None
         self._calls = 0
@@ -137,7 +140,7 @@ class MessageReader:
         self.may_reason = self._form is not None and not going_on and _may_reason(tokenizer, self._form, opening)
         """Whether the model may begin its output with reasoning."""
         self._new_reader: Callable[[], MessageReader] = lambda: MessageReader(
-            tokenizer, form, "", tools, one_call=one_call, forbidden=forbidden
+            tokenizer, form, "", tools, schemas=self._schemas, one_call=one_call, forbidden=forbidden
         )
         if self._parser is not None:
             self._resume_call(self._parser.initial_events)
@@ -370,6 +373,25 @@ class MessageReader:
         self._partial = None
         self._call_opening = None
         return parts + ([Part(unread + text)] if unread + text else [])
+
+
+def _schemas_of(functions: Sequence[dict[str, Any]], known: Mapping[str, Schema]) -> dict[str, Schema]:
+    return {
+        each["name"]: known.get(each["name"])
+        or normalize(each.get("parameters") or {}, is_strict=False, is_arguments=True)
+        for each in functions
+    }
+
+
+def _typed(name: str, schema: Schema) -> dict[str, Any]:
+    """Describe a tool to transformers' parser, which takes only an explicit list of JSON types for each parameter."""
+    properties = {}
+    for key in schema.names:
+        member = schema.member(key)
+        types = set() if member.shapes == ANY_VALUE.shapes else member.types
+        # transformers parses a number as a float, which rounds integers above 2**53, so try an integer first.
+        properties[key] = {"type": sorted(types | {"integer"} if "number" in types else types)}
+    return {"type": "function", "function": {"name": name, "parameters": {"properties": properties}}}
 
 
 def _may_reason(tokenizer: Any, form: ToolCallFormat, opening: str) -> bool:

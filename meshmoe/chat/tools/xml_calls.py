@@ -10,22 +10,15 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
+from meshmoe.chat.schema.fitting import misfit
+from meshmoe.chat.schema.shapes import ANY_VALUE, Array, Object, Schema, json_type
 from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat
-from meshmoe.chat.tools.fitting import value_or_text
-from meshmoe.chat.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value
+from meshmoe.chat.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value, store
 from meshmoe.chat.tools.python_calls import python_value
-from meshmoe.chat.tools.schemas import (
-    is_spelling_of,
-    item_schema,
-    json_type,
-    member_schema,
-    members_of,
-    possible_types,
-    simple_schemas,
-    values_of,
-)
+from meshmoe.core.nesting import parse_lenient_json
 
 _TAG_CHARS_MAX = 32
 _CDATA = re.compile(r"<!\[CDATA\[(?P<text>.*)\]\]>", re.DOTALL)
@@ -39,16 +32,34 @@ _MINIMAX_TAGS = re.compile(r"\]<\]minimax\[>\[<(?P<end>/?)(?P<name>[^>]+)>")
 _NESTING_MAX = 64
 
 
-def _read_value(text: str, types: set[str], schema: Any, whole: dict[str, Any]) -> Any:
-    """Convert an unquoted value to one of its ``types``. It stays a string if only that fits its schema."""
-    if any(text in (values_of(simple) or ()) for simple in simple_schemas(schema, whole)):
-        return text
-    value = _typed_value(text, types)
-    return value_or_text(value, text, schema, whole) if "string" in types else value
+def _readings(text: str, types: set[str], schema: Schema) -> list[Any]:
+    """Return what an unquoted text may mean, the most likely first. Only those that fit the schema count, if any do.
+
+    So ``12`` is a string if the number is above its maximum, and so is ``[1]`` if only a list of strings is allowed.
+    """
+    values = _typed_values(text, types)
+    if "string" in types:
+        exact = [value for value in values if _is_spelling_of(text, value) and text not in schema.constants]
+        values = [*exact, text, *values]
+    return (_fitting(values, schema) if len(values) > 1 else values) or values[:1] or [text]
 
 
-def _typed_value(text: str, types: set[str]) -> Any:
-    """Convert an unquoted value to one of the JSON types that its schema allows. Otherwise it stays a string."""
+def _fitting(values: list[Any], schema: Schema) -> list[Any]:
+    return [value for value in values if misfit(value, schema) is None]
+
+
+def _is_spelling_of(text: str, value: Any) -> bool:
+    """Return whether a template may write exactly this text for a value. ``1.10`` and ``{a: 1}`` are only strings."""
+    if text in (json.dumps(value), str(value)):
+        return True
+    try:
+        return isinstance(value, list | dict) and text == text.strip() and parse_lenient_json(text) == value
+    except ValueError:
+        return False
+
+
+def _typed_values(text: str, types: set[str]) -> list[Any]:
+    """Convert an unquoted text to those of some JSON types, other than a string, that it can have."""
     word = text.strip()
     values: list[Any] = []
     with suppress(UnreadableCallError):
@@ -61,10 +72,8 @@ def _typed_value(text: str, types: set[str]) -> Any:
         values.append(int(values[0]))
     if word in ("0", "1"):
         values.append(word == "1")
-    if "string" in types:
-        values = [value for value in values if is_spelling_of(text, value)]
     allowed = (types | {"integer"} if "number" in types else types) - {"string"}
-    return next((value for value in values if json_type(value) in allowed), text)
+    return [value for value in values if json_type(value) in allowed]
 
 
 class PartialXmlCall(PartialCall):
@@ -78,7 +87,7 @@ class PartialXmlCall(PartialCall):
         schema: The schema of the tool's arguments.
     """
 
-    def __init__(self, name: str, form: ToolCallFormat, schema: dict[str, Any]) -> None:
+    def __init__(self, name: str, form: ToolCallFormat, schema: Schema) -> None:
         super().__init__(name, 0)
         assert form.parameter is not None
         syntax = form.template["fields"]["tool_calls"]["content_args"]
@@ -93,7 +102,9 @@ class PartialXmlCall(PartialCall):
         self._has_cdata = begin.startswith("<param ")
         self._separator = "\n" if end.endswith("\n") else ""
         self._schema = schema
-        self._parameters = members_of(schema, schema)
+        self._parameters = schema.names
+        self._undecided: dict[str, list[Any]] = {}
+        """The readings of those arguments whose type depends on which of the schema's objects the others fit."""
         self._has_stray_end = False
         """Whether a value contains an end tag that looks real, as if the start of the next argument were missing."""
 
@@ -103,8 +114,21 @@ class PartialXmlCall(PartialCall):
         while (yield from self._peek()):
             tag = yield from self._expect(self._key)
             yield from self._argument(tag)
-        if self._ending != "tag" or (self._has_stray_end and self._parameters.keys() - self._values.keys()):
+        self._decide()
+        if self._ending != "tag" or (self._has_stray_end and self._parameters - self._values.keys()):
             raise UnreadableCallError
+
+    def _decide(self) -> None:
+        """Emit the undecided arguments, read so that the call fits one of the schema's objects."""
+        candidates = []
+        for shape in self._schema.objects if self._undecided else ():
+            chosen = {
+                key: (_fitting(values, shape.member(key)) or values)[0] for key, values in self._undecided.items()
+            }
+            candidates.append(self._values | chosen)
+        for arguments in (_fitting(candidates, self._schema) or candidates)[:1]:
+            for key in self._undecided:
+                self._member(key, arguments[key])
 
     def _json_arguments(self) -> Parsing[None]:
         """Parse arguments that the model has emitted as one JSON object."""
@@ -116,7 +140,7 @@ class PartialXmlCall(PartialCall):
 
     def _types(self, key: str, is_string: str | None) -> set[str]:
         """Return the types that an argument may have. ``is_string`` is DeepSeek's attribute, which settles doubts."""
-        types = possible_types(member_schema(self._schema, self._schema, key), self._schema)
+        types = self._schema.member(key).types
         if is_string == "true" and "string" in types:
             return {"string"}
         return types - {"string"} if is_string == "false" else types
@@ -132,7 +156,8 @@ class PartialXmlCall(PartialCall):
         while len(types) > 1 and self._ending is None and len(self._text) < begin + _HEAD_CHARS:
             yield
         is_text = types <= {"string"} or ("string" in types and not _NOT_ONLY_TEXT.match(self._text, begin))
-        if is_text and key not in self._values and not self._is_cdata(begin):
+        is_new = key not in self._values and key not in self._undecided
+        if is_text and is_new and not self._is_cdata(begin):
             self._begin_string(key)
         end, following = yield from self._find_end()
         value = self._text[begin:end].removesuffix(self._separator if end == following else self._padding)
@@ -144,8 +169,12 @@ class PartialXmlCall(PartialCall):
         else:
             cdata = _CDATA.fullmatch(value) if self._has_cdata else None
             value = value if cdata is None else cdata["text"]
-            schema = member_schema(self._schema, self._schema, key)
-            self._member(key, _read_value(value, types, schema, self._schema))
+            readings = _readings(value, types, self._schema.member(key))
+            is_undecided = len(set(map(type, readings))) > 1 and len(self._schema.objects) > 1
+            if is_undecided and key not in self._values:
+                store(self._undecided, key, readings)
+            else:
+                self._member(key, readings[0])
         self._at = following
 
     def _is_cdata(self, begin: int) -> bool:
@@ -226,23 +255,33 @@ def _key_of(tag: re.Match[str]) -> str:
     return str(tag["key"] or tag.groupdict().get("bare_key") or "")
 
 
-def nested_arguments(written: str, schema: dict[str, Any]) -> str:
+def nested_arguments(written: str, schema: Schema) -> str:
     """Convert MiniMax-M3's complete arguments, in which lists and objects are nested elements, to JSON."""
-    return json.dumps(_element({"type": "object", **schema}, schema, written), ensure_ascii=False)
+
+    @cache  # Alternatives that contain each other would otherwise take exponential time.
+    def element(text: str, schema: Schema) -> Any:
+        inner = _elements(text)
+        types = schema.types
+        if not inner:
+            empty = [value for value in ({}, []) if not text.strip() and json_type(value) in types]
+            readings = _readings(text, types, schema)
+            candidates = [*readings, *empty] if "string" in types else [*empty, *readings]
+        else:
+            shapes = schema.shapes if types & {"object", "string"} else [*schema.shapes, *ANY_VALUE.objects]
+            arrays = [each for each in shapes if isinstance(each, Array) and all(name == "item" for name, _ in inner)]
+            candidates = [
+                [element(item, _or_any(array.item(index))) for index, (_, item) in enumerate(inner)] for array in arrays
+            ]
+            for shape in shapes:
+                if isinstance(shape, Object):
+                    candidates.append({name: element(each, _or_any(shape.member(name))) for name, each in inner})
+        return (_fitting(candidates, schema) or candidates or [text])[0]
+
+    return json.dumps(element(written, schema), ensure_ascii=False)
 
 
-def _element(schema: Any, whole: dict[str, Any], text: str) -> Any:
-    simple = simple_schemas(schema, whole)
-    types = possible_types(schema, whole)
-    inner = _elements(text)
-    if inner and all(name == "item" for name, _ in inner) and "array" in types:
-        array = next((each for each in simple if each.keys() & {"items", "prefixItems"}), {})
-        return [_element(item_schema(array, index), whole, each) for index, (_, each) in enumerate(inner)]
-    if inner and ("object" in types or "string" not in types):
-        return {name: _element(member_schema(schema, whole, name), whole, each) for name, each in inner}
-    if "string" not in types and not text.strip() and types & {"object", "array"}:
-        return {} if "object" in types else []
-    return _read_value(text, types, schema, whole)
+def _or_any(schema: Schema) -> Schema:
+    return schema if schema.shapes else ANY_VALUE
 
 
 def _elements(text: str) -> list[tuple[str, str]]:

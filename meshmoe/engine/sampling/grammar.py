@@ -1,8 +1,7 @@
 """Constrained decoding (structured outputs): restrict sampling to the tokens that a grammar allows.
 
-A JSON schema is compiled to a grammar over bytes. At each step the grammar masks the tokens after which the output
-could not be completed (Willard and Louf 2023). The llguidance library does this work. It rejects JSON Schema keywords
-that it cannot enforce.
+At each step the grammar masks the tokens after which the output could not be completed (Willard and Louf 2023). The
+llguidance library does this work. `meshmoe.chat.schema` decides what a JSON schema means.
 
 The mask affects which token is sampled, but not the reported log probabilities.
 
@@ -10,22 +9,20 @@ llguidance works with any Hugging Face fast tokenizer, has no dependencies, and 
 We read about outlines-core and xgrammar but did not measure them. The first compiles a schema into an automaton over
 the whole vocabulary before the first token, and the second is designed for GPU servers.
 
-Spacing follows Python's ``json.dumps``. Arbitrary whitespace would be valid JSON, but a small model then generates
-spaces until it runs out of tokens.
-
-A schema may be at most 256 KiB. Schemas are compiled one at a time in a worker thread, and a request is rejected if it
-waits more than 10 s for that. The last 16 compiled schemas are cached.
+Every request compiles its own matcher. llguidance's copies of one share their lexer, whose states add up to a limit and
+whose errors are permanent, so a cached matcher would let one request break the next. Grammars are compiled one at a
+time in a worker thread.
 """
 
 from __future__ import annotations
 
-import hashlib
+import json
+import math
 import re
 import weakref
-from collections import OrderedDict
 from collections.abc import Collection
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -35,21 +32,17 @@ from llguidance.hf import from_tokenizer
 from numpy.typing import NDArray
 from torch import Tensor
 
-from meshmoe.chat.tools.compiling import SCHEMA_BYTES_MAX, compile_grammar
-from meshmoe.core.errors import RequestError
+from meshmoe.chat.schema.normalize import SchemaError, normalize
+from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, compile_grammar
+from meshmoe.chat.value_grammar import answer_grammar
+from meshmoe.core.errors import OverloadedError, RequestError
 from meshmoe.core.system import system
 
-if TYPE_CHECKING:
-    from llguidance._lib import JsonCompileOptions
-
-_GRAMMARS_MAX = 16
-"""The number of compiled grammars cached for later requests."""
+_WAIT_S_MAX = 30.0
+"""How long a request waits for the grammars of others to be compiled, before its client is told to retry."""
 
 _COMPILE_S_MAX = 10.0
 """Time limit for compiling a schema. The request then fails, but a worker thread stays busy until llguidance stops."""
-
-_SPACING: JsonCompileOptions = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-"""The spacing of Python's ``json.dumps``. With free whitespace, a weak model could generate blanks until the limit."""
 
 _NUMBER_DIGITS_MAX = 64
 """After this many digits a number must end as soon as its schema allows. Otherwise a model that falls into repeating a
@@ -62,8 +55,8 @@ excluded."""
 _NUMBER_BYTES = b"0123456789.eE+-"
 
 _TOO_COMPLEX = (
-    "response_format, tools: the schema is too complex to enforce: make more properties required, group them into "
-    "nested objects, or use fewer alternatives and simpler patterns"
+    "the schema is too complex to enforce: make more properties required, group them into nested objects, or use "
+    "fewer alternatives and simpler patterns"
 )
 
 
@@ -175,50 +168,40 @@ class Constraint:
 
     def _check(self) -> None:
         if self._matcher.is_error():
-            raise RequestError(_TOO_COMPLEX, param="response_format", code="invalid_value")
+            raise _refusal(_TOO_COMPLEX)
 
 
 class Grammars:
-    """Compiles and caches grammars for one model, whose rows of logits have the length ``vocabulary``."""
+    """Compiles grammars for one model, whose rows of logits have the length ``vocabulary``."""
 
     def __init__(self, tokenizer: Any, vocabulary: int, eos_ids: Collection[int]) -> None:
         self._model_tokenizer = tokenizer
         self._vocabulary = vocabulary
         self._eos_ids = eos_ids
         self._tokenizer: _Vocabulary | None = None
-        self._ready: OrderedDict[bytes, LLMatcher] = OrderedDict()
         self._lock = trio.Lock()
 
-    async def constraint(self, schema: str) -> Constraint:
-        """Return a new constraint for a JSON schema or a Lark grammar, compiling it unless it is cached.
+    async def constraint(self, grammar: str) -> Constraint:
+        """Return a new constraint for a JSON schema or a Lark grammar.
 
         Raises:
-            RequestError: The schema is invalid, or uses a feature that cannot be enforced.
+            RequestError: The grammar is invalid, too large or too slow to compile.
+            OverloadedError: Other grammars have taken too long.
         """
-        try:
-            return await self._constraint(schema)
-        except RequestError as error:
-            if schema.startswith("{"):
-                raise
-            # A Lark grammar is built from the tools' schemas and the response format, so either may be at fault.
-            message = str(error).removeprefix("response_format: ")
-            raise RequestError(f"tools, response_format: {message}", param="tools", code=error.code) from None
-
-    async def _constraint(self, schema: str) -> Constraint:
-        if len(schema.encode()) > SCHEMA_BYTES_MAX:
-            raise _refusal(f"the schema is larger than {SCHEMA_BYTES_MAX >> 10} KiB")
-        key = hashlib.sha256(schema.encode()).digest()
-        async with self._lock:  # Done once, and takes seconds for a large vocabulary.
-            if self._tokenizer is None:
-                self._tokenizer = await trio.to_thread.run_sync(self._read_tokenizer, abandon_on_cancel=True)
-        with trio.move_on_after(_COMPILE_S_MAX):
+        if len(grammar.encode()) > GRAMMAR_BYTES_MAX:
+            raise _refusal(f"the schemas need a grammar of more than {GRAMMAR_BYTES_MAX >> 20} MiB: simplify them")
+        with trio.move_on_after(_WAIT_S_MAX) as waiting:
             async with self._lock:  # One compilation at a time, because schemas are untrusted input.
-                if key not in self._ready:
-                    self._ready[key] = await trio.to_thread.run_sync(self._compile, schema, abandon_on_cancel=True)
-                    while len(self._ready) > _GRAMMARS_MAX:
-                        self._ready.popitem(last=False)
-                self._ready.move_to_end(key)
-                return Constraint(self._ready[key].deep_copy(), self._vocabulary, self._eos_ids, self._tokenizer)
+                waiting.deadline = math.inf
+                return await self._constraint(grammar)
+        raise OverloadedError("this node is busy compiling the schemas of other requests: try again")
+
+    async def _constraint(self, grammar: str) -> Constraint:
+        if self._tokenizer is None:  # Done once, and takes seconds for a large vocabulary.
+            self._tokenizer = await trio.to_thread.run_sync(self._read_tokenizer, abandon_on_cancel=True)
+        with trio.move_on_after(_COMPILE_S_MAX):
+            matcher = await trio.to_thread.run_sync(self._compile, grammar, abandon_on_cancel=True)
+            return Constraint(matcher, self._vocabulary, self._eos_ids, self._tokenizer)
         raise _refusal(f"the schema took longer than {_COMPILE_S_MAX:.0f} s to compile: simplify it")
 
     def _read_tokenizer(self) -> _Vocabulary:
@@ -230,27 +213,26 @@ class Grammars:
         finally:
             system.release_free_memory()  # The allocator would keep the tokenizer's JSON and its parsed copies.
 
-    def _compile(self, schema: str) -> LLMatcher:
+    def _compile(self, grammar: str) -> LLMatcher:
         """Compile a schema or grammar. Runs in a worker thread."""
         assert self._tokenizer is not None
-        try:
-            if schema.startswith("{"):
-                grammar = LLMatcher.grammar_from_json_schema(schema, overrides=_SPACING)
-            else:
-                grammar = LLMatcher.grammar_from_lark(schema)
-        except ValueError as error:
-            raise _refusal(_line(str(error))) from None
-        matcher = compile_grammar(self._tokenizer.tokenizer, grammar)
+        if grammar.startswith("{"):
+            try:
+                grammar = answer_grammar(normalize(json.loads(grammar), is_strict=True))
+            except (SchemaError, json.JSONDecodeError) as error:
+                raise _refusal(str(error)) from None
+        matcher = compile_grammar(self._tokenizer.tokenizer, LLMatcher.grammar_from_lark(grammar))
         if matcher.is_error():
-            raise _refusal(_line(matcher.get_error()))
+            raise _refusal(f"{_TOO_COMPLEX} ({_line(matcher.get_error())})")
         return matcher
 
 
 def _line(text: str) -> str:
     """Shorten llguidance's message to one line, without its excerpt of a grammar that the user has not written."""
-    reason, *_ = re.split(r"\n *\d+ \| ", text)
+    reason, *_ = re.split(r"\n *\d+ \| |<backtrace>|<state>", text)
     return " ".join(re.sub(r"^at \d+\(\d+\): ", "", reason).split())[:300]
 
 
 def _refusal(what: str) -> RequestError:
-    return RequestError(f"response_format: {what}", param="response_format", code="invalid_value")
+    """Build the error for a grammar. It is built from the response format and the tools, so either may be at fault."""
+    return RequestError(f"response_format, tools: {what}", param="response_format", code="invalid_value")

@@ -139,12 +139,6 @@ def test_a_body_from_a_file_that_an_editor_has_saved(served: Served, encoding: s
         ("chat/completions", {"messages": [{"content": "x"}]}, "messages[0].role", "messages[0].role is missing"),
         ("chat/completions", {"messages": [{"role": "user", "content": 3}]}, "messages[0].content", "got int"),
         ("chat/completions", {"messages": HELLO, "tools": [{"type": "function"}]}, "tools[0].function", "is missing"),
-        (
-            "chat/completions",
-            {"messages": HELLO, "tools": [{"type": "function", "function": {"name": "f", "parameters": {"enum": 3}}}]},
-            "tools",
-            "parameters of f are not a JSON schema",
-        ),
         ("chat/completions", {"messages": HELLO, "tools": [{"type": "mcp"}]}, "tools[0].type", "invalid value"),
         ("chat/completions", {"messages": HELLO, "functions": [{"name": "f"}]}, "functions", "send tools"),
         ("chat/completions", {"messages": HELLO, "tool_choice": "required"}, "tool_choice", "there are no tools"),

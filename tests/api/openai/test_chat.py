@@ -144,7 +144,7 @@ def test_images_that_a_tool_returns_are_named() -> None:
     ],
 )
 def test_where_a_schema_may_stand(form: dict[str, Any]) -> None:
-    assert schema_of(chat(HI, response_format=form)) == {"type": "boolean"}
+    assert schema_of(chat(HI, response_format=form)).constants == [True, False]
 
 
 def test_a_models_own_template_is_used() -> None:

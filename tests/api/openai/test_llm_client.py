@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from meshmoe.chat.schema.normalize import normalize
+from meshmoe.chat.value_grammar import answer_grammar
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -48,8 +50,7 @@ def test_llm_streams_and_asks_with_a_schema(llm, service: ScriptedService) -> No
     assert answer.returncode == 0, answer.stderr
     assert answer.stdout.strip()
     assert service.text.startswith(answer.stdout.strip())
-    schema = json.loads(service.requests[-1].sampling.json_schema or "null")
-    assert schema["properties"] == SCHEMA["properties"]
+    assert service.requests[-1].sampling.json_schema == answer_grammar(normalize(SCHEMA, is_strict=True))
 
 
 @pytest.mark.slow

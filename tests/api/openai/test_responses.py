@@ -248,7 +248,7 @@ def test_an_answer_in_a_schema(client: openai.OpenAI, chatty: Served) -> None:
     chatty.service.answers = ['{"degrees": -3}']
     answer = client.responses.parse(model="chatty", input="Cold in Oslo?", text_format=Cold)
     assert answer.output_parsed == Cold(degrees=-3)
-    assert '"degrees"' in chatty.service.requests[0].sampling.json_schema
+    assert "degrees" in chatty.service.requests[0].sampling.json_schema
 
 
 @pytest.mark.parametrize("name", ["max_output_tokens", "max_tokens", "max_completion_tokens"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from functools import cache
 from itertools import combinations, permutations
 from typing import Any
 
@@ -11,41 +10,16 @@ import jsonschema_rs
 import msgspec
 import pytest
 from llguidance import LLMatcher
-from llguidance.hf import from_tokenizer
-from transformers import AddedToken
 
 from meshmoe.chat.chat_body import FunctionTool
 from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.schema.normalize import normalize
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.parser import MessageReader
-from meshmoe.chat.tools.schemas import closed, typed, without_annotations
+from meshmoe.core.errors import RequestError
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.chat.tools.format_samples import MARKS, together
-
-SPECIAL = {
-    "harmony": ["<|start|>", "<|end|>", "<|message|>", "<|channel|>", "<|constrain|>", "<|call|>", "<|return|>"],
-    "gemma": ["<|tool_call>", "<tool_call|>", "<|channel>", "<channel|>", '<|"|>'],
-    "mistral": ["[TOOL_CALLS]", "[ARGS]", "[THINK]", "[/THINK]"],
-    "mistral, list": ["[TOOL_CALLS]"],
-    "kimi": [
-        f"<|tool_call{name}|>" for name in ("s_section_begin", "s_section_end", "_begin", "_argument_begin", "_end")
-    ],
-    "lfm": ["<|tool_call_start|>", "<|tool_call_end|>", "<think>", "</think>"],
-    "granite": ["<|tool_call|>"],
-    "cohere": ["<|START_ACTION|>", "<|END_ACTION|>", "<|START_THINKING|>", "<|END_THINKING|>"],
-    "hunyuan 3": ["<tool_calls:opensource>", "<think:opensource>", "</think:opensource>"],
-    "muse": ["<|start|>", "<|message|>", "<|eom|>", "<|eot|>"],
-    "olmo": ["<function_calls>", "</function_calls>", "<think>", "</think>"],
-    **dict.fromkeys(
-        ("inkling", "inkling 2"),
-        [f"<|{name}|>" for name in ("message_model", "end_message", "content_thinking", "content_text")]
-        + ["<|content_invoke_tool_json|>"],
-    ),
-    "seed": ["<seed:tool_call>", "</seed:tool_call>", "<seed:think>", "</seed:think>"],
-}
-ADDED = ["<think>", "</think>", "<tool_call>", "</tool_call>", "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"]
-ADDED += ["]<]minimax[>[", "<mm:think>", "</mm:think>", "<minimax:tool_call>", "</minimax:tool_call>", "｜DSML｜"]
-ADDED += [f"<｜tool▁{name}｜>" for name in ("calls▁begin", "calls▁end", "call▁begin", "call▁end", "sep")]
+from tests.chat.tools.vocabularies import model
 
 SCHEMA = {
     "type": "object",
@@ -63,25 +37,14 @@ WEATHER = FunctionTool(name="get_weather", parameters=SCHEMA, strict=True)
 TIME = FunctionTool(name="get_time", parameters={"type": "object", "properties": {}})
 
 
-@cache
-def model(name: str) -> tuple[Any, Any]:
-    """A tokenizer with a family's marks, and the same for llguidance."""
-    tokenizer = byte_tokenizer()
-    tokenizer.add_special_tokens({"additional_special_tokens": SPECIAL.get(name, ["<|im_end|>"])})
-    if name not in SPECIAL:
-        tokenizer.add_tokens([AddedToken(mark, special=False, normalized=False) for mark in ADDED])
-    tokenizer.chat_template = MARKS[name]
-    return tokenizer, from_tokenizer(tokenizer, len(tokenizer), [tokenizer.eos_token_id])
-
-
 def follows(name: str, text: str, *, opening: str = "", schema: Any = None, **options: Any) -> tuple[str, bool]:
     """As much of a text as the grammar allows, and whether it may end there."""
     tokenizer, known = model(name)
     options = {"tools": [WEATHER, TIME], "required": False, "one_call": False, **options}
+    schema = None if schema is None else normalize(schema, is_strict=True)
     written = grammar(tokenizer, tool_format_of(tokenizer), opening, options.pop("tools"), schema, **options)
     assert written is not None
-    compile_it = LLMatcher.grammar_from_json_schema if written.startswith("{") else LLMatcher.grammar_from_lark
-    matcher = LLMatcher(known, compile_it(written), log_level=0)
+    matcher = LLMatcher(known, LLMatcher.grammar_from_lark(written), log_level=0)
     assert not matcher.is_error(), matcher.get_error()
     ids = tokenizer.encode(text, add_special_tokens=False)
     return tokenizer.decode(ids[: matcher.try_consume_tokens(ids)]), matcher.is_accepting()
@@ -183,7 +146,7 @@ def test_a_required_call(name: str) -> None:
     without = call.replace("days", "past")
     assert follows(name, without, required=True)[0] == without[: without.index("past")]
     tokenizer, _ = model(name)
-    tools = typed([{"type": "function", "function": msgspec.to_builtins(WEATHER)}])
+    tools = [{"type": "function", "function": msgspec.to_builtins(WEATHER)}]
     reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", tools)
     ((called, arguments),) = together([*reader.read(call), *reader.finish("", "stop")])[2]
     assert (called, json.loads(arguments)) == ("get_weather", json.loads(ARGUMENTS)), "it is read as it was meant"
@@ -296,12 +259,16 @@ def test_the_members_of_a_discriminated_union_may_have_any_order(name: str) -> N
 
 
 @pytest.mark.parametrize(
-    "choices",
-    [(tagged("read"), tagged("read", "write")), ({"type": "object"}, tagged("read")), (NUMBER, {"type": "number"})],
+    ("choices", "valid", "in_both"),
+    [
+        ((tagged("read"), tagged("read", "write")), {"kind": "write"}, {"kind": "read"}),
+        (({"type": "object"}, tagged("read")), {"kind": "write"}, {"kind": "read"}),
+        ((NUMBER, {"type": "number"}), 10, 9),
+    ],
 )
-def test_a_strict_tool_is_refused_if_a_value_may_fit_two_choices_of_one_of(choices) -> None:
-    with pytest.raises(AssertionError, match="oneOf"):
-        is_allowed("hermes", union(*choices), {})
+def test_no_value_fits_two_choices_of_one_of(choices, valid, in_both) -> None:
+    assert is_allowed("hermes", union(*choices), {"a": valid})
+    assert not is_allowed("hermes", union(*choices), {"a": in_both})
 
 
 def test_no_argument_is_given_twice() -> None:
@@ -418,18 +385,22 @@ def test_an_unquoted_string_rules_out_no_other_type_and_is_read_as_one_that_fits
 def test_only_a_strict_tool_is_refused_for_a_keyword_that_cannot_be_enforced(name: str) -> None:
     schema = {"properties": {"a": {"type": "array", "uniqueItems": True}}}
     assert is_allowed(name, schema, {"a": [1]}, strict=False)
-    with pytest.raises(AssertionError, match="uniqueItems"):
+    with pytest.raises(RequestError, match="uniqueItems at #/properties/a"):
         is_allowed(name, schema, {"a": [1]})
 
 
 @pytest.mark.parametrize(
-    "of", [{"items": 3}, {"minItems": "x"}, {"required": True}, {"anyOf": 5}, {"$ref": 1}, {"enum": 2}, [], {"type": 1}]
+    "of",
+    [{"items": 3}, {"minItems": "x"}, {"required": True}, {"anyOf": 5}, {"$ref": 1}, {"enum": 2}, "x", {"type": 1}],
 )
 @pytest.mark.parametrize("name", ["hermes", "qwen-coder", "gemma", "minimax, tagged"])
-def test_a_malformed_schema_is_left_to_the_engine(name: str, of: Any) -> None:
+def test_a_malformed_schema_gets_a_grammar_unless_it_is_strict(name: str, of: Any) -> None:
     tokenizer, _ = model(name)
     tool = FunctionTool("f", None, {"properties": {"a": {"type": "array", "items": of}}})
-    assert grammar(tokenizer, tool_format_of(tokenizer), "", [tool], None, required=True, one_call=False)
+    written = grammar(tokenizer, tool_format_of(tokenizer), "", [tool], None, required=True, one_call=False)
+    assert not LLMatcher.validate_grammar(written, model(name)[1])
+    with pytest.raises(RequestError, match="at #/properties/a/items"):
+        msgspec.structs.replace(tool, strict=True).schema()
 
 
 @pytest.mark.parametrize("name", ["hermes", "gemma", "mistral", *ANSWERS])
@@ -508,28 +479,6 @@ def test_what_may_be_null_by_openapi() -> None:
     for value, allowed in (("null", True), ('"C"', True), ("3", False)):
         call = f'<tool_call>\n{{"name": "f", "arguments": {{"unit": {value}}}}}\n</tool_call>'
         assert follows("hermes", call, tools=[tool], required=True)[1] == allowed
-
-
-def test_no_properties_are_invented() -> None:
-    listed = {"type": "object", "properties": {"a": {"type": "object", "properties": {"b": {}}}}}
-    inner = {"type": "object", "properties": {"b": {}}, "additionalProperties": False}
-    assert closed(listed) == {"type": "object", "properties": {"a": inner}, "additionalProperties": False}
-    for open_one in ({"type": "object"}, {"properties": {"a": {}}, "additionalProperties": {}}, {"allOf": [listed]}):
-        assert closed(open_one) == open_one
-    reference = {"allOf": [{"$ref": "#/$defs/A"}], "default": {}}  # as pydantic 1 has all that is not plain
-    told = closed({"properties": {"a": reference}, "$defs": {"A": listed}})
-    assert told["additionalProperties"] is told["$defs"]["A"]["additionalProperties"] is False
-    either = {"properties": {"a": {}}, "anyOf": [{"properties": {"b": {}}}, {"required": ["a"]}]}
-    assert closed(either) == either
-
-
-def test_notes_in_schemas() -> None:
-    """Names of formats that nobody defines, and patterns that no grammar knows, as pydantic, OpenAPI and zod write."""
-    email = {"type": "string", "format": "email", "pattern": r"^(?!\.)[a-z.]+@[a-z.]+$"}
-    fields = {"pattern": {"type": "string", "format": "path"}, "format": email, "a": {"pattern": "^b+$", "enum": ["b"]}}
-    schema = {"type": "object", "properties": fields, "default": {"format": "path"}}
-    kept = {**fields, "pattern": {"type": "string"}, "format": {**email, "pattern": "^(?:)[a-z.]+@[a-z.]+$"}}
-    assert without_annotations(schema) == {**schema, "properties": kept}
 
 
 def test_a_model_without_thoughts_calls_at_once() -> None:

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from meshmoe.chat.schema.normalize import normalize
 from meshmoe.chat.tools.output_check import OutputCheck
-from meshmoe.chat.tools.schemas import matches, text_patterns
 from meshmoe.core.errors import RequestError
 from tests.api.chatting import ChattingService
 from tests.api.engine_service import engine_service
@@ -52,20 +52,48 @@ def post(served, path, **body):
         ("/v1/responses", {"input": "a", "tools": [{"type": "function", **FUNCTION}]}, CALL),
         (
             "/v1/messages",
-            {"messages": MESSAGES, "tools": [{"name": "send", "input_schema": SCHEMA}], "tool_choice": {"type": "any"}},
+            {"messages": MESSAGES, "tools": [{"name": "send", "input_schema": SCHEMA, "strict": True}]},
             CALL,
         ),
         ("/api/chat", {"messages": MESSAGES, "format": SCHEMA}, ANSWER),
         ("/api/generate", {"prompt": "a", "raw": True, "format": SCHEMA}, PLAIN),
     ],
 )
-def test_a_value_that_breaks_a_lookahead_fails_the_request(chatty, path, body, output, stream):
+def test_a_value_that_has_escaped_its_grammar_fails_the_request(chatty, path, body, output, stream):
     chatty.service.answers = [output.replace("ZIP", "60200"), output.replace("ZIP", "00000")]
     right = post(chatty, path, **body, stream=stream)
     assert (right.status_code, "does not fit" in right.text) == (200, False)
     wrong = post(chatty, path, **body, stream=stream)
     assert "does not fit its schema at /zip" in wrong.text
     assert stream or wrong.status_code == 400
+
+
+@pytest.mark.parametrize("choice", ["auto", "required"])
+@pytest.mark.parametrize(
+    "of",
+    [ZIP, {"uniqueItems": True}, {"pattern": "(a"}, {"type": 5}, {"required": True}, {"$ref": "#/no"}, {"enum": []}, 7],
+)
+def test_a_tool_that_is_not_strict_is_never_refused_and_its_call_is_passed_on(chatty, of, choice):
+    chatty.service.answers = [CALL.replace("ZIP", "00000")]
+    function = {"name": "send", "parameters": {"type": "object", "properties": {"zip": of}, "required": ["zip"]}}
+    tools = [{"type": "function", "function": function}]
+    answer = post(chatty, "/v1/chat/completions", messages=MESSAGES, tools=tools, tool_choice=choice)
+    assert answer.json()["choices"][0]["message"]["tool_calls"][0]["function"]["arguments"] == '{"zip": "00000"}'
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_strict_schema_is_refused_before_the_first_token(chatty, stream):
+    schema = {"properties": {"tags": {"type": "array", "uniqueItems": True}}}
+    bodies = {
+        "tools": [{"type": "function", "function": {**FUNCTION, "parameters": schema}}],
+        "response_format": {"type": "json_schema", "schema": schema},
+    }
+    served = len(chatty.service.requests)
+    for field, value in bodies.items():
+        answer = post(chatty, "/v1/chat/completions", messages=MESSAGES, stream=stream, **{field: value})
+        assert (answer.status_code, answer.json()["error"]["param"]) == (400, field)
+        assert "uniqueItems at #/properties/tags can be enforced only for" in answer.text
+    assert len(chatty.service.requests) == served
 
 
 def test_a_stop_string_cannot_leave_half_a_document(chatty):
@@ -78,10 +106,10 @@ def test_a_stop_string_cannot_leave_half_a_document(chatty):
     assert post(chatty, "/v1/chat/completions", **body, stop=["other"], max_tokens=3).status_code == 200
 
 
-def test_the_rest_of_a_pattern_is_enforced(real):
+def test_a_pattern_with_a_lookahead_is_enforced(real):
     answer = post(real, "/v1/chat/completions", messages=MESSAGES, response_format=FORMAT, seed=1, n=3, temperature=2)
     codes = [json.loads(choice["message"]["content"])["zip"] for choice in answer.json()["choices"]]
-    assert all(re.fullmatch("[0-9]{5}", code) for code in codes)
+    assert all(re.search(ZIP["pattern"], code) for code in codes)
 
 
 def test_a_pattern_with_lookaheads_combines_with_a_format_and_a_length(real):
@@ -95,55 +123,30 @@ def test_a_pattern_with_lookaheads_combines_with_a_format_and_a_length(real):
     assert len(address) <= 12
 
 
-def test_a_schema_that_is_too_complex_is_the_clients_fault(real):
+def test_an_object_may_have_hundreds_of_optional_members(real):
     schema = {"type": "object", "properties": {f"field_{at}": {"type": "string"} for at in range(600)}}
     form = {"type": "json_schema", "json_schema": {"schema": schema}}
     answer = post(real, "/v1/chat/completions", messages=MESSAGES, response_format=form, seed=1, max_tokens=40)
-    assert (answer.status_code, "make more properties required" in answer.text) == (400, True)
+    assert answer.status_code == 200, answer.text
 
 
 def fits(value, schema):
     try:
-        OutputCheck(schema).finish("stop", json.dumps(value))
+        OutputCheck(normalize(schema, is_strict=True)).finish("stop", json.dumps(value))
     except RequestError as error:
         assert error.code == "schema_violation"
         return False
     return True
 
 
-PARTS = [
-    "a",
-    "b+",
-    "[(a]",
-    r"\(",
-    "(a|b)*",
-    "(?!a)",
-    "(?=.*(b))",
-    "(?<!b)",
-    "(?<=a)",
-    r"\b",
-    "(?![)b](?=a))",
-    "(?:ab)?",
-]
-
-
-@settings(max_examples=150, derandomize=True, deadline=None)
-@given(st.lists(st.sampled_from(PARTS), max_size=4), st.text("ab(", max_size=3))
-def test_the_grammar_and_the_check_together_allow_exactly_what_a_pattern_does(parts, text):
-    schema = {"type": "string", "pattern": f"^{''.join(parts)}$"}
-    (enforced,) = text_patterns(schema)
-    assert (matches(enforced, text) and fits(text, schema)) == bool(re.search(schema["pattern"], text))
-
-
 @pytest.mark.parametrize(
     ("schema", "right", "wrong"),
     [
-        ({"pattern": r"^(.)\1$"}, "aa", "ab"),
         ({**ZIP, "nullable": True}, None, "00000"),
         ({"items": [ZIP], "additionalItems": False}, ["60200"], ["00000"]),
         ({"$id": "#/a", "definitions": {"zip": ZIP}, "items": {"$ref": "#/definitions/zip"}}, ["60200"], ["00000"]),
         ({"properties": {"title": ZIP, "a": {"minimum": 1, "exclusiveMinimum": True}}}, {"a": 2}, {"title": "0"}),
-        ({"uniqueItems": True}, [1, 2], [1, 1]),
+        ({"items": {"enum": [1, 2]}, "uniqueItems": True}, [1, 2], [1, 1]),
         ({"items": {"anyOf": [{"format": "date"}]}}, ["2027-01-31"], ["Monday"]),
         ({"format": "path", "pattern": "^(?=a)(a|aa)+(?=c)"}, "ac", "a" * 90),
     ],
@@ -173,14 +176,9 @@ def test_a_schema_cannot_make_the_check_take_exponential_time():
     definitions = {f"d{at}": {"anyOf": 2 * [{"$ref": f"#/$defs/d{at + 1}"}]} for at in range(60)}
     schema = {"$defs": {**definitions, "d60": ZIP}, "$ref": "#/$defs/d0"}
     assert fits("60200", schema)
-    with pytest.raises(RequestError, match="too complex"):
-        OutputCheck(schema).finish("stop", '"00000"')
-
-
-@pytest.mark.parametrize("definitions", [[], "text", 1])
-def test_definitions_that_are_not_an_object_are_the_clients_fault(definitions):
-    with pytest.raises(RequestError, match="not an object"):
-        OutputCheck({**ZIP, "$defs": definitions}).finish("stop", '"60200"')
+    assert not fits("00000", schema)
+    lists = {"anyOf": [{"items": {"$ref": "#"}, "maxItems": most, "type": "array"} for most in (1, 2)]}
+    assert not fits(json.loads("[" * 90 + "1" + "]" * 90), lists)
 
 
 def test_the_regular_expression_of_a_custom_tool_holds(chatty):
@@ -188,7 +186,7 @@ def test_the_regular_expression_of_a_custom_tool_holds(chatty):
     body = {"input": "a", "tools": [{"type": "custom", "name": "send", "format": grammar}]}
     chatty.service.answers = [CALL.replace("zip", "input").replace("ZIP", text) for text in ("60200", "Brno")]
     assert [post(chatty, "/v1/responses", **body).status_code for _ in range(2)] == [200, 400]
-    assert "[0-9]{5}" in chatty.service.requests[-1].sampling.json_schema
+    assert "[0-9]{5,5}" in chatty.service.requests[-1].sampling.json_schema
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,10 @@ from typing import Any
 
 from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
 from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.schema.shapes import json_type
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.parser import MessageReader
 from meshmoe.chat.tools.partial_calls import arguments_object
-from meshmoe.chat.tools.schemas import json_type
 
 KEYS = ["path", "-n", "a.b", "$ref", "@type", "größe", "two words", "a/b", "xml:lang", "filter[name]", "1st", "name"]
 TEXTS = [

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from meshmoe.chat.tools.parser import Part
-from meshmoe.chat.tools.schemas import typed
 
 ARGUMENTS = '{"city": "Oslo", "days": 3}'
 THOUGHT, SAID = "Let me look:\n  Oslo?", "One moment."
@@ -20,7 +19,7 @@ WEATHER = {
     },
     "$defs": {"Days": {"enum": [1, 3]}},
 }
-TOOLS = typed([{"type": "function", "function": {"name": "get_weather", "parameters": WEATHER}}])
+TOOLS = [{"type": "function", "function": {"name": "get_weather", "parameters": WEATHER}}]
 
 TEXTS = {
     "hermes": f"""<think>

@@ -6,6 +6,7 @@ import threading
 import pytest
 import trio
 
+from meshmoe.chat.schema.shapes import ANY_OBJECT
 from meshmoe.chat.tools.compiling import LARK_BYTES_MAX
 from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
 from meshmoe.core.errors import RequestError
@@ -44,9 +45,9 @@ def test_the_deepest_lark_grammar_is_enforced_and_a_larger_one_is_refused():
     links = LARK_BYTES_MAX // 54
     rules = "".join(f"T{at}:{'(' * 20}T{at + 1}{')' * 20}\n" for at in range(links))
     lark = f'start: T0\n{rules}T{links}: "a"'.ljust(LARK_BYTES_MAX)
-    check = OutputCheck(tools=[CheckedTool("f", {}, False, lark)])
+    check = OutputCheck(tools=[CheckedTool("f", ANY_OBJECT, lark)])
     check.add_call("f", '{"input": "a"}')
     with pytest.raises(RequestError, match="does not follow its grammar"):
         check.add_call("f", '{"input": "b"}')
     with pytest.raises(RequestError, match="larger than 128 KiB"):
-        OutputCheck(tools=[CheckedTool("f", {}, False, lark + " ")])
+        OutputCheck(tools=[CheckedTool("f", ANY_OBJECT, lark + " ")])

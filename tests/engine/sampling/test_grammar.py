@@ -8,8 +8,11 @@ from typing import Any
 import pytest
 import torch
 import trio
+from llguidance import LLParserLimits
+from trio.testing import MockClock
 
-from meshmoe.core.errors import RequestError
+from meshmoe.chat.tools import compiling
+from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.engine.sampling.grammar import Grammars
 from meshmoe.lab.models.tiny import byte_tokenizer
 
@@ -30,12 +33,66 @@ def test_any_token_is_none_that_ends_a_text() -> None:
     assert trio.run(allowed) == [False, False, False, True]
 
 
-def test_a_refusal_does_not_quote_the_grammar_that_was_built_for_the_tools():
-    with pytest.raises(RequestError) as refused:
-        generate('start: "a" value\nvalue: %json {"type": "array", "uniqueItems": true}', "a")
-    assert str(refused.value) == (
-        'tools, response_format: failed to compile JSON schema: Unimplemented keys: ["uniqueItems"]'
-    )
+def test_a_refusal_names_the_keyword_and_does_not_quote_a_grammar():
+    with pytest.raises(RequestError, match=r"^response_format, tools: contains at # cannot be enforced$"):
+        generate({"type": "array", "contains": {"const": 1}}, "a")
+    with pytest.raises(RequestError, match="too complex") as refused:
+        generate('start: "secret" missing', "a")
+    assert "secret" not in str(refused.value)
+
+
+def test_a_request_that_exceeds_the_lexers_limits_harms_no_later_one(monkeypatch):
+    monkeypatch.setattr(compiling, "_LIMITS", LLParserLimits(max_lexer_states=100))
+    tokenizer = byte_tokenizer()
+    grammars = Grammars(tokenizer, len(tokenizer), {tokenizer.eos_token_id})
+
+    def follow(text):
+        constraint = trio.run(grammars.constraint, "start: /[a-z]{0,500}!/")
+        for token_id in tokenizer.encode(text, add_special_tokens=False):
+            constraint.allow(torch.zeros(len(tokenizer)))
+            constraint.accept(token_id)
+        return constraint.complete
+
+    assert follow("ab!")
+    with pytest.raises(RequestError, match="too complex"):
+        follow("a" * 400)
+    assert follow("ab!")
+
+
+def outcomes_in_a_queue(monkeypatch, compile_s):
+    """Ask for some grammars at once, each of which takes the given virtual time to compile."""
+    tokenizer = byte_tokenizer()
+    grammars = Grammars(tokenizer, len(tokenizer), {tokenizer.eos_token_id})
+    outcomes = {}
+
+    async def run_slowly(function, *arguments, **_):
+        await trio.sleep(compile_s[json.loads(arguments[0])["const"]] if arguments else 0)
+        return function(*arguments)
+
+    async def ask(number):
+        await trio.sleep(number / 1000)
+        try:
+            await grammars.constraint(json.dumps({"const": number}))
+            outcomes[number] = 200
+        except MeshmoeError as error:
+            outcomes[number] = error.http_status
+
+    async def ask_all():
+        async with trio.open_nursery() as nursery:
+            for number in range(len(compile_s)):
+                nursery.start_soon(ask, number)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_slowly)
+    trio.run(ask_all, clock=MockClock(autojump_threshold=0))
+    return [outcomes[number] for number in range(len(compile_s))]
+
+
+@pytest.mark.parametrize(
+    ("compile_s", "statuses"),
+    [([9, 9, 9, 9], [200] * 4), ([9, 9, 9, 9, 0], [200, 200, 200, 200, 429]), ([11, 0], [400, 200])],
+)
+def test_only_its_own_compiling_counts_against_a_schema(monkeypatch, compile_s, statuses):
+    assert outcomes_in_a_queue(monkeypatch, compile_s) == statuses
 
 
 def generate(grammar: str | dict[str, Any], preferred: str) -> str:
@@ -62,7 +119,7 @@ def generate(grammar: str | dict[str, Any], preferred: str) -> str:
     [
         ({"type": "integer", "minimum": 1}, "01", "1" + "0" * 63),
         ({"type": "number", "minimum": 0, "maximum": 1}, "0.", "0." + "0" * 63),
-        ({"type": "number"}, "e0", "0e" + "0" * 63),
+        ({"type": "number"}, "e0", "0e00"),
         ({"type": "number", "exclusiveMinimum": 0, "maximum": 1}, "0.1", "0." + "0" * 63 + "1"),
         ({"type": "integer", "minimum": 1, "multipleOf": 100}, "1", "1" * 64 + "00"),
         ({"type": "array", "items": {"type": "integer"}, "maxItems": 2}, "9,", f"[{'9' * 64}, {'9' * 64}]"),
