@@ -321,7 +321,7 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         repository = make_tiny_checkpoint("qwen3_moe", root / "repository")
         (repository / "chat_template.jinja").write_text("{% for one in messages %}{{ one.content }}\n{% endfor %}")
         hub = stack.enter_context(open_hub(repository, SMALLEST.hub_name))
-        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
+        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)
         machine.type("meshmoe join --no-model")

@@ -31,7 +31,7 @@ def laptop():
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # short, because it gets a socket
         sizes = {"moe_intermediate_size": 512}  # large enough to be packed
         hub = stack.enter_context(open_hub(make_tiny_checkpoint("qwen3_moe", root / "tiny", changes=sizes), NAME))
-        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
+        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)
         yield SimpleNamespace(machine=machine, hub=hub, environment=environment, stack=stack)

@@ -93,7 +93,7 @@ def test_the_quick_start(where):
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # short, because it gets sockets
         hub = stack.enter_context(open_hub(make_tiny_checkpoint("qwen3_moe", root / "repository"), MODEL))
-        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
+        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url}
         machines = {name: Machine(name, root / name, environment) for name in ("laptop", "desktop")}
         typed = [(name, line) for name, lines, _ in steps() for line in lines if line.startswith("meshmoe")]
         nodes = {}

@@ -64,7 +64,7 @@ def machines(hub):
     def make(name):
         home = root / name
         own = {"HOME": str(home), "XDG_CONFIG_HOME": str(home / "config"), "HF_HOME": str(home / "hf")}
-        machine = Machine(name, home, {**os.environ, **own, "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"})
+        machine = Machine(name, home, {**os.environ, **own, "HF_ENDPOINT": hub.url})
         stack.callback(machine.cut_power)
         machine.type(f"meshmoe settings set http 127.0.0.1:{PAGES_PORT}")
         return machine

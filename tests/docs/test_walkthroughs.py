@@ -34,7 +34,7 @@ def machines(request: pytest.FixtureRequest) -> Iterator[dict[str, Machine]]:
         environment = {**os.environ, "HF_HOME": str(root / "hf")}
         if request.param == "tiny":
             hub = stack.enter_context(open_hub(make_tiny_checkpoint("qwen3_moe", root / "repository"), MODEL))
-            environment |= {"HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
+            environment |= {"HF_ENDPOINT": hub.url}
         made = {name: Machine(name, root / name, environment) for name in ("laptop", "desktop")}
         for machine in made.values():
             stack.callback(machine.cut_power)

@@ -9,6 +9,9 @@ before any of the body is read. A cache may send another range than the requeste
 missing byte. Any other response, such as a proxy's sign-in page, is never written, and counts as a failed attempt.
 
 After a 429 or 5xx response, retries go on for up to an hour if the hub names a time, and otherwise for five minutes.
+A download whose connection breaks gets the same five minutes. The library's ``http_backoff`` cannot be used for this,
+because it cannot be interrupted, and pauses only the thread that was refused.
+
 The timeout for a silent hub, such as a cache that must first get the file itself, is 30 s and doubles with each
 attempt.
 """
@@ -22,6 +25,7 @@ import os
 import re
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -58,14 +62,14 @@ STALE = frozenset({401, 403, 410})
 _TOLD_S_MAX = 3600.0
 """The longest total wait for one request if the hub specifies the delay. Its rate limit windows last five minutes."""
 
-_UNTOLD_S_MAX = 300.0
-"""The longest total wait for one request if the hub specifies no delay."""
-
 PAUSE_S = 0.5
-"""The delay before the first retry if the hub specifies none. It doubles with each further retry."""
+"""The delay before the first retry if the hub specifies none. It doubles with each further retry, up to 16 s."""
 
-_TRIES_MAX = 5
-"""The number of failed attempts at one range. Each attempt requests only the bytes that are still missing."""
+_RETRIES_MAX = 24
+"""The number of such retries, which take five minutes."""
+
+_WRONG_RESPONSES_MAX = 5
+"""The number of unusable responses for one range. Each attempt requests only the bytes that are still missing."""
 
 _TIMEOUT_S = 30.0
 """A connection is abandoned after this long without data, and so is an attempt to connect."""
@@ -94,6 +98,10 @@ _SPACE_ADVICE = ": free some space and try again to resume the download, or dele
 PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and try again to resume the download"
 
 _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
+
+
+class RevisionGoneError(CheckpointError):
+    """The hub has a model, but not in the requested revision."""
 
 
 class PatientClient(httpx2.Client):
@@ -127,10 +135,10 @@ class PatientClient(httpx2.Client):
             if answer.status_code not in _PASSING:
                 return answer
             delay_s = _retry_after_s(answer)
-            pause_s = delay_s if delay_s is not None else min(60.0, PAUSE_S * 2**tries)
+            pause_s = delay_s or _backoff_s(tries)
             waited_s = waited_s + pause_s
             tries = tries + (delay_s is None)
-            if waited_s > (_UNTOLD_S_MAX if delay_s is None else _TOLD_S_MAX):
+            if tries > _RETRIES_MAX or waited_s > _TOLD_S_MAX:
                 return answer
             answer.close()
             self._close_for(pause_s, f"{answer.status_code} {answer.reason_phrase}")
@@ -199,18 +207,24 @@ def _install_client(_variables: frozenset[tuple[str, str]]) -> None:
     set_client_factory(PatientClient)
 
 
+def _backoff_s(retries: int) -> float:
+    """Return the pause that follows a failure after so many earlier ones."""
+    return PAUSE_S * (1 << min(retries, 5))
+
+
 def _retry_after_s(answer: httpx2.Response) -> float | None:
-    """Return the delay that a response asks for, or None if it specifies none."""
+    """Return the delay that a response asks for, or None if it specifies none. Less than a second counts as none."""
     limit = parse_ratelimit_headers(answer.headers)
-    if limit is not None and limit.remaining == 0:
-        return float(limit.reset_in_seconds)
     reported = answer.headers.get("Retry-After", "").strip()
-    if reported.isdecimal():
-        return float(reported)
-    try:
-        return max(0.0, (parsedate_to_datetime(reported) - datetime.now(UTC)).total_seconds())
-    except (TypeError, ValueError):
-        return None
+    delay_s = 0.0
+    if limit is not None and limit.remaining == 0:
+        delay_s = float(limit.reset_in_seconds)
+    elif reported.isdecimal():
+        delay_s = float(reported)
+    else:
+        with suppress(TypeError, ValueError):
+            delay_s = (parsedate_to_datetime(reported) - datetime.now(UTC)).total_seconds()
+    return delay_s if delay_s >= 1 else None
 
 
 @contextmanager
@@ -226,7 +240,7 @@ def translate_errors(name: str) -> Iterator[None]:
             f"If it is a user's model in Ollama's registry, put {LIBRARY_HOST}/ before its name"
         ) from None
     except errors.RevisionNotFoundError:
-        raise CheckpointError(f"{name} has no such revision: omit the revision to get the main branch") from None
+        raise RevisionGoneError(f"{name} has no such revision: omit the revision to get the main branch") from None
     except errors.HFValidationError:
         raise CheckpointError(f"{name!r} is not the name of a model: write it like Qwen/Qwen3-30B-A3B") from None
     except (errors.HfHubHTTPError, errors.LocalEntryNotFoundError, errors.FileMetadataError, httpx2.HTTPError) as error:
@@ -280,7 +294,7 @@ class RangeReader:
     Attributes:
         copies: Local files with the content of the hub's, or its beginning. `read_into` uses them where it can.
         listed_bytes: The sizes of files according to the hub's listing. A response that contradicts one is refused.
-        received_bytes: How much `read_into` has got from the hub so far.
+        received_bytes: How much has arrived from the hub so far.
     """
 
     def __init__(
@@ -303,6 +317,7 @@ class RangeReader:
         self._stop = stop or threading.Event()
         self._sources: dict[str, _Source] = {}
         self._lock = threading.Lock()
+        self._lookups = defaultdict[str, threading.Lock](threading.Lock)
 
     def size_bytes(self, file: str) -> int:
         """Return a file's size. Raises as `read_into`."""
@@ -336,8 +351,6 @@ class RangeReader:
                     wanted = chunk[: len(out) - done]
                     out[done : done + len(wanted)] = wanted
                     done += len(wanted)
-                    with self._lock:
-                        self.received_bytes += len(wanted)
                     if len(wanted) < len(chunk) or self._stop.is_set():
                         return
 
@@ -345,7 +358,7 @@ class RangeReader:
 
     def append_to(
         self, out: BinaryIO, file: str, advance: Callable[[int], None], until_bytes: int | None = None
-    ) -> int:
+    ) -> None:
         """Append the rest of a file to a partial download, which never shrinks.
 
         Args:
@@ -354,34 +367,31 @@ class RangeReader:
             advance: Receives the size of each chunk.
             until_bytes: Where to stop. None for the end of the file.
 
-        Returns:
-            The offset from which the last response has supplied the bytes, or 0 if there was none.
-
         Raises:
             As `read_into`, except that a server without range support is no error: its first bytes are skipped.
         """
-        last_begin = 0
 
         def end(source: _Source) -> int:
             return source.size_bytes if until_bytes is None else min(source.size_bytes, until_bytes)
 
         def read(source: _Source) -> None:
-            nonlocal last_begin
-            begin = last_begin = out.tell()
+            begin = out.tell()
             stop = min(end(source), begin + RANGE_BYTES_MAX)
             with self._open(file, source, begin, stop) as (answer, sent):
                 for chunk in _after(begin - sent.start, self._content(file, answer, len(sent))):
                     out.write(chunk)
                     advance(len(chunk))
+                    if self._stop.is_set():
+                        return
 
         self._persist(file, lambda source: end(source) - out.tell(), read)
-        return last_begin
 
     def _persist(self, file: str, missing: Callable[[_Source], int], read: Callable[[_Source], None]) -> None:
         """Read until nothing is missing, retrying after broken connections and expired URLs."""
         failures = 0
+        wrong_responses = 0
         while True:
-            if self._stop.wait(PAUSE_S * 2 ** (failures - 1) if failures else 0):
+            if self._stop.wait(_backoff_s(failures - 1) if failures else 0):
                 raise CheckpointError("stopped: try again to resume the download")
             source = None
             try:
@@ -393,14 +403,18 @@ class RangeReader:
                 if missing(source) == before:
                     raise _WrongResponseError(self.name, file, "none of the missing bytes")
                 failures = 0
-            except httpx2.TransportError:
+                wrong_responses = 0
+            except httpx2.TransportError as error:
                 failures = 1 if source is not None and missing(source) < before else failures + 1
-                if failures == _TRIES_MAX:
+                if failures > _RETRIES_MAX:
                     raise
+                if failures == 3:
+                    logger.warning("the connection to the hub is broken (%s): retrying for five minutes", error)
             except (httpx2.HTTPStatusError, _WrongResponseError) as error:
                 failures += 1
+                wrong_responses += 1
                 is_final = isinstance(error, httpx2.HTTPStatusError) and error.response.status_code not in STALE
-                if is_final or failures == _TRIES_MAX:
+                if is_final or wrong_responses == _WRONG_RESPONSES_MAX:
                     raise
                 with self._lock:  # unless another thread has looked it up again meanwhile
                     if self._sources.get(file) is source:
@@ -434,6 +448,8 @@ class RangeReader:
         done_bytes = 0
         for chunk in answer.iter_raw():
             done_bytes += len(chunk)
+            with self._lock:
+                self.received_bytes += len(chunk)
             if done_bytes > size_bytes:
                 raise _WrongResponseError(self.name, file, f"more than {size_bytes} bytes")
             held.append(chunk)
@@ -449,18 +465,24 @@ class RangeReader:
             url, size_bytes = self._locations[file]
             return _Source(url, url, size_bytes)
         with self._lock:
-            known = self._sources.get(file)
-        if known is None:
-            url = hf_hub_url(self.name, file, revision=self.commit)
-            metadata = get_hf_file_metadata(url)
-            if metadata.size is None:
-                raise _WrongResponseError(self.name, file, "no size")
-            if (listed_bytes := self.listed_bytes.get(file)) and metadata.size != listed_bytes:
-                raise _WrongResponseError(self.name, file, f"a size of {metadata.size} bytes instead of {listed_bytes}")
-            known = _Source(url, metadata.location, metadata.size)
+            lookup = self._lookups[file]
+        with lookup:  # Each lookup counts against the hub's rate limit, so threads share one.
+            with self._lock:
+                known = self._sources.get(file)
+            known = known or self._look_up(file)
             with self._lock:
                 self._sources[file] = known
         return known
+
+    def _look_up(self, file: str) -> _Source:
+        url = hf_hub_url(self.name, file, revision=self.commit)
+        # By default, the library asks for Xet's description of the file, which lacks the signed URL.
+        metadata = get_hf_file_metadata(url, headers={"Accept": "*/*"})
+        if metadata.size is None:
+            raise _WrongResponseError(self.name, file, "no size")
+        if (listed_bytes := self.listed_bytes.get(file)) and metadata.size != listed_bytes:
+            raise _WrongResponseError(self.name, file, f"a size of {metadata.size} bytes instead of {listed_bytes}")
+        return _Source(url, metadata.location, metadata.size)
 
 
 def _range_of(content_range: str, size_bytes: int) -> range:

@@ -46,14 +46,14 @@ class _MemberReader(RangeReader):
 
     def append_to(
         self, out: BinaryIO, file: str, advance: Callable[[int], None], until_bytes: int | None = None
-    ) -> int:
+    ) -> None:
         if file not in self._model.offered:
-            return super().append_to(out, file, advance, until_bytes)
+            super().append_to(out, file, advance, until_bytes)
+            return
         first = out.tell()
         end = self.size_bytes(file) if until_bytes is None else min(self.size_bytes(file), until_bytes)
         for begin in range(first, end, RANGE_BYTES_MAX):
             advance(out.write(self._read(file, begin, min(RANGE_BYTES_MAX, end - begin))))
-        return first
 
     def _read(self, file: str, offset_bytes: int, length_bytes: int) -> bytes:
         data = self._model.read(self._model.offered[file].name, offset_bytes, length_bytes)

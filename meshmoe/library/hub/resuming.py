@@ -1,4 +1,4 @@
-"""Downloads one file, and resumes or repairs an earlier attempt.
+"""Downloads one file, and resumes an earlier attempt.
 
 A partial file is named after the digest of its content, and only its missing range is requested.
 """
@@ -9,10 +9,8 @@ import hashlib
 import io
 import logging
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.system import system
@@ -22,11 +20,13 @@ from meshmoe.model.files import ownership
 
 logger = logging.getLogger(__name__)
 
-_SEAM_BYTES = 1 << 20
-"""The end of a broken response that may be a proxy's error page instead of the file."""
 
-_COMPARED_BYTES = 64
-"""Enough to tell two files apart."""
+class DamagedFileError(CheckpointError):
+    """A download differs from the digest that its publisher lists. ``file`` is its name on the hub."""
+
+    def __init__(self, model: str, file: str) -> None:
+        super().__init__(f"{model}: {file} arrived damaged and was deleted: the same command fetches it again")
+        self.file = file
 
 
 def fetch_one(
@@ -36,68 +36,23 @@ def fetch_one(
 
     ``advance`` receives the newly downloaded bytes, not those that were already on disk.
 
-    Bytes from before the last response are given up only when they are suspect in two calls: see `_repair`.
+    A digest does not show which bytes are wrong, so a resumed download that turns out damaged starts over once.
     """
     part = part_path(file, directory, reader.commit)
-    suspicion = part_path(replace(file, digest=f"suspect {file.digest}"), directory, reader.commit)
     with _Growing(part) as out:
-        last_begin = reader.append_to(out, file.name, advance)
-        if last_begin and not out.is_right(file) and _repair(last_begin, reader, file, out, advance) == "suspect":
-            if suspicion.exists():
-                logger.warning("%s is damaged, so its download starts over", file.name)
-                last_begin = 0
-                _fetch_from(0, reader, file, out, advance)
-            suspicion.touch()
-        if last_begin and not out.is_right(file):
-            out.truncate(last_begin)
-            raise CheckpointError(
-                f"{reader.name}: {file.name} arrived damaged: check your proxy and try again to resume the download, "
-                "or delete the download with `meshmoe rm NAME`"
-            )
-        suspicion.unlink(missing_ok=True)
+        is_resumed = out.tell() > 0
+        reader.append_to(out, file.name, advance)
+        if is_resumed and not out.is_right(file):
+            logger.warning("%s is damaged, so its download starts over", file.name)
+            advance(-out.tell())
+            out.truncate(0)
+            reader.append_to(out, file.name, advance)
         if not out.is_right(file):
             part.unlink()
-            raise CheckpointError(
-                f"{reader.name}: {file.name} arrived damaged and was deleted: the same command fetches it again"
-            )
+            raise DamagedFileError(reader.name, file.name)
         digest = out.digest_like(file.digest)
         system.sync(out.fileno())  # or a power cut could leave a model of the right size with wrong weights
     ownership.put(part, directory / file.local, digest)
-
-
-def _repair(
-    last_begin: int, reader: RangeReader, file: HubFile, out: _Growing, advance: Callable[[int], None]
-) -> Literal["repaired", "bad server", "suspect"]:
-    """Request the last response of a damaged file again, and then the bytes just before it.
-
-    The server is bad if it contradicts itself, or sends another file. Otherwise, the earlier bytes are suspect.
-    """
-    first_digest = out.sha256.digest()
-    _fetch_from(last_begin, reader, file, out, advance)
-    if out.sha256.digest() != first_digest:
-        return "repaired" if out.is_right(file) else "bad server"
-    begin = max(0, last_begin - _SEAM_BYTES)
-    ours = out.between(begin, last_begin)
-    theirs = bytearray(ours)
-    reader.copies.pop(file.name, None)
-    with suppress(CheckpointError):  # for example, the server sends only whole files
-        reader.read_into(file.name, begin, memoryview(theirs))
-    if theirs == ours:
-        return "suspect"
-    advance(-len(ours))  # Whoever hashes the growing file notices the change by this.
-    out.overwrite(begin, theirs)
-    advance(len(ours))
-    if out.is_right(file):
-        return "repaired"
-    out.overwrite(begin, ours)
-    start = ours[:_COMPARED_BYTES]
-    return "suspect" if theirs.startswith(start) or not any(start) else "bad server"  # A power cut leaves zeros.
-
-
-def _fetch_from(begin: int, reader: RangeReader, file: HubFile, out: _Growing, advance: Callable[[int], None]) -> None:
-    advance(begin - out.tell())
-    out.truncate(begin)
-    reader.append_to(out, file.name, advance)
 
 
 class _Growing(io.FileIO):
@@ -128,19 +83,6 @@ class _Growing(io.FileIO):
             self.sha256.update(rest[:written])
             rest = rest[written:]
         return len(data)
-
-    def between(self, begin: int, end: int) -> bytes:
-        """Read the bytes between two offsets."""
-        with self._path.open("rb") as file:
-            file.seek(begin)
-            return file.read(end - begin)
-
-    def overwrite(self, begin: int, data: bytes | bytearray) -> None:
-        """Replace bytes that the file already has."""
-        with self._path.open("r+b") as file:
-            file.seek(begin)
-            file.write(data)
-        self._hash_all()
 
     def truncate(self, size: int | None = None) -> int:
         """Cut the file, and continue from its new end."""

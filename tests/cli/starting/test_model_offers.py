@@ -43,7 +43,6 @@ def hub(tmp_path, monkeypatch):
     """A hub on which the smallest recommended model is a tiny one."""
     with open_hub(make_tiny_checkpoint("qwen3_moe", tmp_path / "repository"), SMALLEST.hub_name) as made:
         monkeypatch.setenv("HF_ENDPOINT", made.url)
-        monkeypatch.setenv("HF_HUB_DISABLE_XET", "1")
         yield made
 
 

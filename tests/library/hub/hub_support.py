@@ -248,7 +248,6 @@ def environment(hub: Hub, target: Path) -> dict[str, str]:
         "HF_ENDPOINT": hub.url,
         "HF_HOME": str(target.parent / "hf"),
         "XDG_DATA_HOME": str(target.parent / "data"),
-        "HF_HUB_DISABLE_XET": "1",
         "MESHMOE_DEBUG": "",
     }
 

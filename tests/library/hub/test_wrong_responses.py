@@ -1,4 +1,4 @@
-"""No response, however wrong, costs the bytes that a download already has."""
+"""No response that can be told from the file costs the bytes that a download already has."""
 
 import gzip
 import hashlib
@@ -7,12 +7,13 @@ import threading
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import httpx2
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.library.hub import client, lookup, resuming
+from meshmoe.library.hub import client, lookup
 from meshmoe.library.hub.remote import HubFile, HubModel
 from meshmoe.library.hub.resuming import fetch_one, part_path
 
@@ -115,7 +116,8 @@ def test_a_download_resumes_after_any_responses(server, tmp_path_factory, begun_
         except CheckpointError:
             assert len(server.script) < wrong_count
     assert (directory / FILE.name).read_bytes() == CONTENT
-    assert all(first >= begun_bytes or last < len(CONTENT) - 1 for first, last in server.ranges), "it never starts over"
+    if not {"noise", "other file"} & set(script):
+        assert all(first >= begun_bytes for first, _ in server.ranges), "it never starts over"
 
 
 def begin(server, directory, content, *script):
@@ -126,22 +128,52 @@ def begin(server, directory, content, *script):
     return partial(fetch_one, HubModel("a/b", COMMIT, (FILE,), 0).reader(), FILE, directory)
 
 
-def test_an_error_page_at_the_end_of_a_broken_response_is_replaced(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(resuming, "_SEAM_BYTES", 100)
+@pytest.mark.parametrize(("begun", "script"), [(CONTENT[:4000], ["broken by a page"]), (bytes(4500), [])], ids=len)
+def test_a_resumed_download_that_is_damaged_starts_over(server, tmp_path, begun, script):
     steps = []
-    begin(server, tmp_path, CONTENT[:4000], "broken by a page")(steps.append)
+    begin(server, tmp_path, begun, *script)(steps.append)
     assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
-    assert min(server.ranges)[0] == 4000 == len(CONTENT) - sum(steps)
+    assert len(begun) + sum(steps) == len(CONTENT)
 
 
-def test_earlier_bytes_are_given_up_only_when_a_second_command_fails_alike(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(resuming, "_SEAM_BYTES", 100)
-    resume = begin(server, tmp_path, bytes(4500))  # as after a power cut
-    with pytest.raises(CheckpointError, match="arrived damaged"):
-        resume()
-    assert part_path(FILE, tmp_path, COMMIT).read_bytes() == bytes(4500)
-    resume()
-    assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
+@pytest.fixture
+def pauses_s(monkeypatch):
+    """Record the pauses that the default settings give, and skip them."""
+    recorded = []
+    backoff_s = client._backoff_s
+    monkeypatch.setattr(client, "PAUSE_S", 0.5)
+    monkeypatch.setattr(client, "_backoff_s", lambda retries: recorded.append(backoff_s(retries)) or 0)
+    return recorded
+
+
+def test_a_broken_connection_gets_five_minutes(server, tmp_path, monkeypatch, pauses_s):
+    handle = httpx2.HTTPTransport.handle_request
+
+    def while_offline(transport, request):
+        if sum(pauses_s) < 300:
+            raise httpx2.ConnectError("the network is unreachable", request=request)
+        return handle(transport, request)
+
+    monkeypatch.setattr(httpx2.HTTPTransport, "handle_request", while_offline)
+    begin(server, tmp_path, CONTENT[:100])()
+    assert (tmp_path / FILE.name).read_bytes() == CONTENT
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        {"Retry-After": "0"},
+        {"Retry-After": "Thu, 01 Jan 2015 00:00:00 GMT"},
+        {"RateLimit": '"resolvers";r=0;t=0'},
+        {},
+    ],
+)
+def test_a_hub_that_asks_for_no_pause_gets_growing_ones(server, monkeypatch, pauses_s, header):
+    monkeypatch.setattr(Handler, "do_GET", lambda handler: handler.answer(429, b"", header))
+    with client.PatientClient() as patient:
+        assert patient.get(f"http://127.0.0.1:{server.server_port}").status_code == 429
+    assert pauses_s[:3] == [0.5, 1, 2]
+    assert 300 < sum(pauses_s) < 360
 
 
 @pytest.mark.parametrize("response", ["whole blocks", "short range"])
