@@ -87,7 +87,7 @@ def switch_steps(switch: SwitchStatus) -> list[Step]:
         return []
     if switch.progress is None:
         amount = f"{format_size(switch.done_bytes)} of {format_size(switch.total_bytes)}"
-        return [Step("hashing", switch.done_bytes, switch.total_bytes, amount)]
+        return [Step("verifying" if switch.is_verifying else "hashing", switch.done_bytes, switch.total_bytes, amount)]
     what = "downloading" if switch.is_download else "copying"
     return [Step(what, switch.done_bytes, switch.total_bytes, str(switch.progress), is_line=True)]
 
@@ -138,7 +138,7 @@ async def show_switches(node: Node, console: Console) -> None:
     while True:
         await commands.until_preparing()
         with showing(console) as show:
-            while node.switcher.ledger.preparing is not None and (switch := commands.status()) is not None:
+            while commands.is_preparing and (switch := commands.status()) is not None:
                 show(switch_steps(switch))
                 await trio.sleep(0.5)
 

@@ -99,6 +99,8 @@ class ModelHistory(msgspec.Struct, frozen=True):
         before = self.of_digest(ref.digest) or KnownModel(ref)
         if not ref.revision and ref.hub_name in ("", before.ref.hub_name):
             ref = msgspec.structs.replace(ref, hub_name=before.ref.hub_name, revision=before.ref.revision)
+        if not ref.files.weights:
+            ref = msgspec.structs.replace(ref, files=before.ref.files)
         known = msgspec.structs.replace(before, ref=ref)
         if path is not None:
             known = KnownModel(ref, str(path), ollama_name)

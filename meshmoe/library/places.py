@@ -35,9 +35,18 @@ from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
 from meshmoe.library.matching import NAME_CHARS_MAX, Copy, Match, Place, loosest_for_command, of_repository, resolve
 from meshmoe.library.pinning import download_roots, locate, pin_roots
 from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
+from meshmoe.mesh.switching.records import FileDigests
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
-from meshmoe.model.files.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
+from meshmoe.model.files.names import (
+    AmbiguousModelError,
+    HubName,
+    is_optional,
+    listed,
+    parse_hub_name,
+    short_name_of,
+    stem_of,
+)
 from meshmoe.model.files.ollama import ollama_dirs, ollama_models, read_modelfile
 from meshmoe.model.files.replacements import replacement_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
@@ -207,6 +216,25 @@ def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
         digests=frozenset(note.digest for note in notes_in(directory)),
         pointer=pointer,
     )
+
+
+def _recorded(path: Path) -> tuple[str, list[str]]:
+    """Return the name under which a model's directory or first GGUF file was downloaded, and its files."""
+    is_file = path.is_file()
+    record = local.read_record(path.parent if is_file else path)
+    found = [(name, files) for name, files in record.items() if not is_file or path.name in files]
+    return found[0] if len(found) == 1 or (found and is_file) else ("", [])
+
+
+def file_digests_of(path: Path) -> FileDigests:
+    """Return what the publisher listed for the download at a path. It is empty for any other model. Blocks."""
+    written = ownership.written_digests(path.parent if path.is_file() else path)
+    digests = {file: written.get(file, "") for file in _recorded(path)[1]}
+    weights = [file for file in digests if file.lower().endswith((".gguf", ".safetensors")) and not is_optional(file)]
+    if not weights or not all(digests[file] for file in weights):
+        return FileDigests()
+    others = [digest for file, digest in digests.items() if file not in weights]
+    return FileDigests.of([digests[file] for file in weights], others)
 
 
 def note_pulled(text: str, directory: Path) -> None:

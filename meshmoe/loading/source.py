@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -22,11 +22,12 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.library.hub_cache import cached_repository
 from meshmoe.library.needs import needs_of
-from meshmoe.library.places import modelfile_named
+from meshmoe.library.places import file_digests_of, modelfile_named
 from meshmoe.library.removal import mark_in_use
 from meshmoe.loading.closing import close_weights, closed_on_error
 from meshmoe.memory.division import expert_memory_bytes
 from meshmoe.memory.needs import ModelNeeds
+from meshmoe.mesh.switching.records import FileDigests
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import is_store, origin_of, read_record
@@ -64,6 +65,7 @@ class ModelSource:
         planned: After a sleep or another model's turn, the experts that this node held before it.
         ollama_name: The name in Ollama's store whose Modelfile is part of it; empty if there is none.
         places: Its `model_path`, and that with all links resolved. They are found once, because a drive may stall.
+        files: The publisher's digests of its files, if it was downloaded.
         is_provisional: Whether ``manifest`` is `Checkpoint.provisional_manifest`, under which nothing may be stored.
     """
 
@@ -81,6 +83,7 @@ class ModelSource:
     ollama_name: str = ""
     places: tuple[Path, Path] = (Path(), Path())
     is_provisional: bool = False
+    files: FileDigests = field(default_factory=FileDigests)
 
     @property
     def store(self) -> PartialStore | None:
@@ -157,6 +160,7 @@ async def open_checkpoint(
             whole=True,
             origin=_origin_of(directory),
             encoder_digest=encoder_digest.hex(),
+            files=file_digests_of(directory),
             path=directory,
             hub_name=cached_repository(Path(checkpoint.origin)),
             places=_places_of(Path(checkpoint.origin)),

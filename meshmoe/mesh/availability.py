@@ -49,6 +49,11 @@ class HubAccess:
     started_s: float
     retry_s: float = 0.0
 
+    def has_waited_for(self, absent: MemberRecord, now_s: float) -> bool:
+        """Return whether a member has been away for so long that what only it has is downloaded again."""
+        has_crashed = absent.seen_s >= self.started_s
+        return now_s >= (absent.seen_s + CRASH_WAIT_S if has_crashed else self.started_s + START_WAIT_S)
+
 
 class OwnState(NamedTuple):
     """What only a node itself knows about its weights.
@@ -172,11 +177,7 @@ class Availability:
         is_unsure = any(cannot_wake(view) or (_may_have_more(view) and not is_dormant(view)) for view in views.values())
         if is_unsure or self.missing_bytes(views):
             return False
-        return all(
-            now_s >= (record.seen_s + CRASH_WAIT_S if record.seen_s >= hub.started_s else hub.started_s + START_WAIT_S)
-            for record in self._roster.absent(views)
-            if nowhere & self._had(record)
-        )
+        return all(hub.has_waited_for(one, now_s) for one in self._roster.absent(views) if nowhere & self._had(one))
 
     def missing_bytes(self, views: Views) -> int:
         """Return the capacity that the nodes lack once all have loaded. 0 if one can page, or has not reported yet."""

@@ -23,7 +23,7 @@ from meshmoe.library.places import find_named, list_copies, modelfile_named
 from meshmoe.loading.source import ModelSource, Progress, open_last_model, open_model
 from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.switching.machine import ModelChosen
-from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
+from meshmoe.mesh.switching.records import NO_MODEL, FileDigests, ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.local import is_store
 from meshmoe.network.compatibility import require_same_release
@@ -390,13 +390,17 @@ class Arrival:
         hub_name = next((name for name in hub_names if isinstance(name, str) and name), "")
         origins = ref and ref.origin, welcome and welcome.model_origin, source.origin, known and known.ref.origin
         origin = next((name for name in origins if isinstance(name, str) and name), "")
-        if origin and source.store is not None:  # The node may have been away when the download ended.
+        digests = ref and ref.files, welcome and welcome.model_files, source.files, known and known.ref.files
+        files = next((one for one in digests if isinstance(one, FileDigests) and one.weights), FileDigests())
+        if (
+            ref is not None and ref.origin and source.store is not None
+        ):  # The node may have been away when the download ended.
             try:
-                await adopt_download(self._settings.state_dir, origin, source.store, lambda: None)
+                await adopt_download(self._settings.state_dir, ref, source.store, lambda: None)
             except (MeshmoeError, OSError) as error:
                 logger.warning("this node's part of the download is not used: %s", error)
         name = source.name if ref is None else ref.name
-        return dataclasses.replace(source, name=name, hub_name=hub_name, origin=origin)
+        return dataclasses.replace(source, name=name, hub_name=hub_name, origin=origin, files=files)
 
     async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
         """Open this machine's copy of the commit that the mesh has downloaded, unless it has weights from peers."""

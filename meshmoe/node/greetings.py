@@ -71,6 +71,7 @@ class Greetings:
             weights=self._settings.rounding,
             arithmetic=network.basis.arithmetic if network.basis is not None else "",
             model_origin=source.origin,
+            model_files=source.files,
             hub_name=source.hub_name[:NAME_CHARS_MAX],
             encoder_digest=source.announced_encoder_digest,
             ledger=self._ledger(),

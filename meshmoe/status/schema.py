@@ -266,6 +266,7 @@ class SwitchStatus(msgspec.Struct, kw_only=True):
         total_bytes: Bytes to hash or to copy.
         waiting_for: The nodes that are not ready yet (``preparing``), or still have requests running (``draining``).
         is_download: Whether no node has the model yet, so that each downloads a part (``preparing``).
+        is_verifying: Whether those parts are being checked against the publisher's digests, which the bytes count.
         progress: How far the nodes are with fetching the weights; None while none is.
     """
 
@@ -278,6 +279,7 @@ class SwitchStatus(msgspec.Struct, kw_only=True):
     total_bytes: int = 0
     waiting_for: list[str] = []
     is_download: bool = False
+    is_verifying: bool = False
     progress: MeshProgress | None = None
 
 

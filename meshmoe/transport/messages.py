@@ -37,7 +37,7 @@ from meshmoe.core.messages import (
 from meshmoe.core.token import TokenId, WallClockS
 from meshmoe.mesh.admission.api_keys import KeyName
 from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
-from meshmoe.mesh.switching.records import EXPERTS_MAX, Ledger
+from meshmoe.mesh.switching.records import EXPERTS_MAX, FileDigests, Ledger
 
 PROTOCOL_VERSION = 6
 """Raise this with every change of a message. Nodes with another version are refused, and nothing is negotiated."""
@@ -115,6 +115,8 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """The id of the sender's arithmetic (`meshmoe.network.compatibility`), or empty until its model is loaded."""
     model_origin: ShortText = ""
     """The model's source on the hub as ``owner/name[:tag]@commit``, or empty if it was not downloaded from there."""
+    model_files: FileDigests = FileDigests()
+    """The publisher's digests of that download."""
     encoder_digest: Digest | None = None
     """The digest of the model's vision encoder, which the model's digest does not cover. Absent if the model has no
     encoder to transfer, or the sender does not have its digest."""

@@ -196,7 +196,7 @@ def _download(
         _check_gguf_heads(model, missing, reader, directory, work, advance)
     elif large and not model.is_gguf and not is_assistant(work):
         names = ["config.json", *(file.local for file in model.files if file.name in SMALL_FILES)]
-        with _with_unchanged(names, directory, work):
+        with linking_files(names, directory, work):
             load_tokenizer(work)
     if large and on_weights is not None and work == directory:
         on_weights(
@@ -213,8 +213,8 @@ def _download(
 
 
 @contextmanager
-def _with_unchanged(names: Sequence[str], directory: Path, work: Path) -> Iterator[None]:
-    """Make the files that an update does not change visible in the staging directory, for the duration of the block."""
+def linking_files(names: Sequence[str], directory: Path, work: Path) -> Iterator[None]:
+    """Make those of a directory's files that ``work`` lacks visible there, for the duration of the block."""
     unchanged = [name for name in names if (directory / name).exists() and not (work / name).exists()]
     try:
         for name in unchanged:
@@ -231,7 +231,7 @@ def _with_unchanged(names: Sequence[str], directory: Path, work: Path) -> Iterat
 def _check_staged(model: HubModel, names: Sequence[str], directory: Path, work: Path) -> None:
     """Open a new revision before it replaces one that works."""
     try:
-        with _with_unchanged(names, directory, work):
+        with linking_files(names, directory, work):
             _open(model.path_in(work))
     except CheckpointError as error:
         raise CheckpointError(f"{model.origin} cannot be served, so {directory} is unchanged: {error}") from None

@@ -16,10 +16,16 @@ from typing import Any
 
 from huggingface_hub import HfApi, ModelInfo
 
-from meshmoe.core.errors import CheckpointError, ConfigError
+from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
 from meshmoe.encoders.embedding_files.directory import check_settings, files_to_download
-from meshmoe.library.hub.client import PROXY_ADVICE, RangeReader, translate_errors, use_patient_client
-from meshmoe.library.hub.registry import look_up_in_registry
+from meshmoe.library.hub.client import (
+    PROXY_ADVICE,
+    RangeReader,
+    RevisionGoneError,
+    translate_errors,
+    use_patient_client,
+)
+from meshmoe.library.hub.registry import look_up_blob, look_up_in_registry
 from meshmoe.library.hub.remote import ASKED_MAX, SMALL_FILES, HubFile, HubModel
 from meshmoe.library.hub.resuming import fetch_one
 from meshmoe.library.hub.reuse import Stock
@@ -97,6 +103,32 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
         return replace(found, requested=str(wanted), stock=stock, is_public=not (info.private or info.gated))
 
 
+def look_up_again(origin: str, name: str, weights_digest: bytes, directory: Path) -> HubModel:
+    """Look up the weights of ``origin``, even if the hub no longer has that commit. Raises as `look_up`.
+
+    Ollama's registry forgets a manifest when its tag moves on, and Hugging Face forgets commits that are squashed. The
+    other files may then be those of a later revision, or missing.
+
+    Args:
+        origin: ``owner/name[:tag]@commit``.
+        name: The model's name in the catalog, which says from which branch it is.
+        weights_digest: `FileDigests.weights`. If that is empty, the caller must verify what it reads.
+        directory: As for `look_up`.
+    """
+    try:
+        return look_up(origin, None, directory)
+    except (RevisionGoneError, UnknownModelError) as error:
+        pinned = parse_hub_name(origin) or HubName(origin)
+        if pinned.is_in_library and weights_digest:
+            with translate_errors(pinned.repository):
+                return look_up_blob(pinned, weights_digest.hex())
+        branch = (parse_hub_name(name) or HubName(name)).revision
+        found = look_up(str(replace(pinned, revision=branch)), None, directory)
+        if weights_digest not in (b"", found.digests.weights):
+            raise CheckpointError(f"the hub no longer has the weights of {origin}") from error
+        return found
+
+
 def _model_info(repository: str, revision: str | None) -> ModelInfo:
     try:
         return HfApi().model_info(repository, revision=revision, files_metadata=True)
@@ -147,7 +179,7 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], directory
         weights = [PICKLE_FILE]
     if not weights:
         raise CheckpointError(f"{reader.name} has neither {INDEX_FILE} nor a complete set of shards")
-    return _chosen(reader, files, wanted + weights)
+    return replace(_chosen(reader, files, wanted + weights), config_digest=files["config.json"].digest)
 
 
 def _gguf_model(reader: RangeReader, files: dict[str, HubFile], tag: str) -> HubModel:

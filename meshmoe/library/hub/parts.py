@@ -1,15 +1,16 @@
 """Reads the trunk or some experts of a model on a hub, by byte ranges. Only the headers are downloaded to open it.
 
-A hub publishes digests of whole files only, so parts cannot be checked against those. Whoever reads a part first relies
-on TLS and on the fixed commit. Later readers have the mesh's manifest.
+A hub publishes digests of whole files only, so nothing that is read here may be used until it has been checked: against
+those by `meshmoe.library.hub.verifying`, or later against the mesh's manifest.
 """
 
 from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,11 +18,13 @@ from meshmoe.core.files import raise_write_error
 from meshmoe.encoders.embedding_files.directory import check_settings
 from meshmoe.encoders.embedding_files.files import EncoderSummary, summarize_encoder
 from meshmoe.library.hub.client import RangeReader, translate_errors
-from meshmoe.library.hub.lookup import look_up
+from meshmoe.library.hub.download import linking_files
+from meshmoe.library.hub.lookup import look_up, look_up_again
 from meshmoe.library.hub.remote import HubModel, HubTensors, TensorRange, hiding_path, open_remote, write_heads
 from meshmoe.library.hub.resuming import fetch_one
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import download_dir
+from meshmoe.model.files.ownership import file_digest
 from meshmoe.model.formats.tensors import Runs
 from meshmoe.model.kinds import kind_of_directory, require_generator
 from meshmoe.model.store.manifest import make_manifest
@@ -103,20 +106,27 @@ class HubParts:
         with translate_errors(self.listed.name):
             self._tensors.read_ranges(ranges)
 
-    def fetch_other_weights(self) -> Checkpoint:
+    def fetch_other_weights(self, directory: Path) -> Checkpoint:
         """Download all that is neither trunk nor expert, such as a vision encoder and an MTP layer.
+
+        Those that are files of their own go into ``directory``, where a later attempt resumes them.
 
         Returns:
             The model on disk, in which to find those. Its trunk and its experts are holes that read as zeros.
         """
         listed = self.listed
-        with translate_errors(listed.name), hiding_path(self._work, listed.name):
-            for file in filter(None, (listed.mmproj, listed.mtp)):
-                fetch_one(self._reader, file, self._work)
-            for file in listed.files:
-                if listed.is_gguf or file.name.endswith(".safetensors"):
-                    self._fill(file.name, self._work / file.local, file.size_bytes)
-            return Checkpoint.open(listed.path_in(self._work), cache_dir=self._work)
+        files = list(filter(None, (listed.mmproj, listed.mtp)))
+        with translate_errors(listed.name), hiding_path(self._work, listed.name), ExitStack() as links:
+            for file in files:
+                path = directory / file.local
+                if not (file.digest and path.is_file() and file_digest(path, file.digest) == file.digest):
+                    fetch_one(self._reader, file, directory)
+            for file in listed.weight_files:
+                self._fill(file.name, self._work / file.local, file.size_bytes)
+            links.enter_context(linking_files([file.local for file in files], directory, self._work))
+            heads = Checkpoint.open(listed.path_in(self._work), cache_dir=self._work)
+            heads.closing.push(links.pop_all())
+        return heads
 
     def _fill(self, name: str, path: Path, size_bytes: int) -> None:
         """Download the parts of a file that lie between the tensors of the trunk and the experts."""
@@ -136,8 +146,12 @@ class HubParts:
 
 
 @contextmanager
-def looked_up(name: str, parent: Path) -> Iterator[tuple[HubModel, Path]]:
+def looked_up(
+    name: str, parent: Path, find: Callable[[Path], HubModel] | None = None
+) -> Iterator[tuple[HubModel, Path]]:
     """Yield the files of a model on the hub, and a temporary directory in ``parent`` for its headers.
+
+    ``find`` takes the place of `look_up`.
 
     Raises:
         MeshmoeError: The model does not exist or is not supported, or the hub cannot be reached.
@@ -148,18 +162,22 @@ def looked_up(name: str, parent: Path) -> Iterator[tuple[HubModel, Path]]:
     except OSError as error:
         raise_write_error(parent, error, 0)
     with temporary as directory:
-        listed = look_up(name, None, Path(directory))
+        listed = look_up(name, None, Path(directory)) if find is None else find(Path(directory))
         work = download_dir(Path(directory))
         work.mkdir(exist_ok=True)
         yield listed, work
 
 
-def open_parts(origin: str, store: Path) -> HubParts:
-    """Open a model, whose headers are kept in a store's directory until it is closed. Raises as `looked_up`."""
+def open_parts(origin: str, store: Path, name: str = "", weights_digest: bytes = b"") -> HubParts:
+    """Open a model, whose headers are kept in a store's directory until it is closed.
+
+    See `look_up_again` for the other arguments. Raises as `looked_up`.
+    """
+    find = partial(look_up_again, origin, name, weights_digest)
     with ExitStack() as files:
         shutil.rmtree(store / HEADERS, ignore_errors=True)  # A process that is killed leaves them behind.
         files.callback(_remove_if_empty, store / HEADERS)
-        parts = HubParts(*files.enter_context(looked_up(origin, store / HEADERS)))
+        parts = HubParts(*files.enter_context(looked_up(origin, store / HEADERS, find)))
         parts.weights.closing.push(files.pop_all())
     return parts
 
@@ -194,7 +212,7 @@ def _fetch_small_files(model: HubModel, work: Path, stop: threading.Event) -> Ra
     (work / ORIGIN_FILE).write_text(model.origin, "utf-8")  # Without it, the extras are not part of the model.
     for file in (*model.files, *model.extras):
         path = work / file.local
-        if file in model.files and (model.is_gguf or file.name.endswith(".safetensors")):
+        if file in model.weight_files:
             if (copy := model.stock.find(file.local, file.size_bytes, file.digest)) is not None:
                 reader.copies[file.name] = copy
         elif not (path.is_file() or model.stock.supply(path, file.size_bytes, file.digest)):

@@ -20,6 +20,7 @@ from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
 from meshmoe.core.nesting import parse_json
+from meshmoe.library.hub.client import RevisionGoneError
 from meshmoe.library.hub.remote import HubFile, HubModel
 from meshmoe.model.files.names import LIBRARY_HOST, HubName, library_file_name, short_name_of
 from meshmoe.model.files.ollama import (
@@ -73,7 +74,7 @@ def look_up_in_registry(name: HubName) -> HubModel:
     content = _get(f"{base}/manifests/{name.tag or 'latest'}", shown)
     commit = hashlib.sha256(content).hexdigest()[:COMMIT_CHARS]
     if not commit.startswith(name.revision):
-        raise CheckpointError(f"Ollama's library has only the current revision of {shown}: omit @{name.revision}")
+        raise RevisionGoneError(f"Ollama's library has only the current revision of {shown}: omit @{name.revision}")
     manifest = _decode(content, shown)
     if manifest.manifests:
         variant = min(manifest.manifests, key=lambda one: runner_rank(one.runner))
@@ -83,6 +84,20 @@ def look_up_in_registry(name: HubName) -> HubModel:
         manifest = _decode(content, shown)
     _require_gguf(manifest, shown)
     return _model_of(name, commit, manifest, base)
+
+
+def look_up_blob(name: HubName, digest: str) -> HubModel:
+    """Describe only the weights of a model, by their SHA-256. Raises as `look_up_in_registry`."""
+    url = f"{repository_url(name)}/blobs/sha256:{digest}"
+    with get_session().stream("GET", url, headers={"Range": "bytes=0-0", "Accept-Encoding": "identity"}) as answer:
+        if answer.status_code == httpx2.codes.NOT_FOUND:
+            raise UnknownModelError(f"Ollama's library no longer has the weights of {short_name_of(name)}")
+        answer.raise_for_status()
+        size = answer.headers.get("Content-Range", "").rpartition("/")[2]
+    if not size.isdecimal():
+        raise CheckpointError(f"{_registry_url()} sends whole files only, no parts: use `meshmoe pull NAME`")
+    file = HubFile(library_file_name(name, "model"), int(size), digest, url=url)
+    return HubModel(name.repository, name.revision, (file,), skipped_bytes=0, tag=name.tag)
 
 
 def repository_url(name: HubName) -> str:

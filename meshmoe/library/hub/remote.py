@@ -24,6 +24,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.system import system
 from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.hub.reuse import Stock
+from meshmoe.mesh.switching.records import FileDigests
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.names import HubName
 from meshmoe.model.formats.tensors import Runs, TensorFiles, aligned_buffer, bytes_of
@@ -98,6 +99,7 @@ class HubModel:
         stock: The files on this machine that may stand in for downloads.
         extras: The chat template, the parameters and the license that Ollama's registry keeps beside a GGUF model.
         is_public: Whether the hub has confirmed that it is neither private nor gated.
+        config_digest: The digest of ``config.json``, if it has one.
     """
 
     name: str
@@ -111,6 +113,7 @@ class HubModel:
     stock: Stock = field(default_factory=Stock, compare=False)
     extras: tuple[HubFile, ...] = ()
     is_public: bool = False
+    config_digest: str | None = None
 
     @property
     def origin(self) -> str:
@@ -121,6 +124,19 @@ class HubModel:
     def all_files(self) -> tuple[HubFile, ...]:
         """The model's files, its vision encoder, its multi-token prediction layer and its extras."""
         return (*self.files, *filter(None, (self.mmproj, self.mtp)), *self.extras)
+
+    @property
+    def weight_files(self) -> list[HubFile]:
+        """The files that have its trunk and its experts."""
+        return [file for file in self.files if self.is_gguf or file.name.endswith(".safetensors")]
+
+    @property
+    def digests(self) -> FileDigests:
+        """Identifies its content. Where the hub lists no digest, only the commit does."""
+        weights = self.weight_files
+        digests = {file: file.digest or f"{self.name}@{self.commit}/{file.name}" for file in self.all_files}
+        others = [digest for file, digest in digests.items() if file not in weights]
+        return FileDigests.of([digests[file] for file in weights], [*others, *filter(None, [self.config_digest])])
 
     @property
     def locations(self) -> dict[str, tuple[str, int]]:

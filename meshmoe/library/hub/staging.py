@@ -1,14 +1,16 @@
 """Keeps what a node has downloaded of a model until the mesh knows the model's digest.
 
 That digest covers every expert, and each node has read only some. Until their digests have been gathered, the downloads
-are in a store that is named after the model's name and commit, where ``meshmoe list`` and ``rm`` find them:
+are in a store that is named after the content of the model's weights, where ``meshmoe list`` and ``rm`` find them:
 
     <store>/.origin, <store>/name
     <store>/.hub-LAYOUT/experts-LAYER-FIRST-COUNT   a list of indices and digests, its checksum, and the units
     <store>/.hub-LAYOUT/trunk, trunk-bytes          the trunk's beginning, and how much of that is durable
+    <store>/.hub-LAYOUT/...                         a vision encoder or an MTP layer that is a file of its own
 
 A download therefore resumes after a crash or a power cut. ``LAYOUT`` keeps a release that divides the model differently
-from misreading the files. Experts are verified against the manifest when they move to the model's own store.
+from misreading the files. Nothing here is used until `meshmoe.library.hub.verifying` has checked it, and experts are
+verified against the manifest when they move to the model's own store.
 """
 
 from __future__ import annotations
@@ -17,19 +19,29 @@ import logging
 import re
 import shutil
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from meshmoe.core.checksums import CHECKSUM_BYTES, checked, with_checksum
-from meshmoe.core.errors import WireError
+from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.files import raise_write_error, write_whole
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.formats.tensors import read_range
 from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.unit_names import DIGEST_BYTES, ORIGIN_FILE, TRUNK_NAME, UnitName, digest_of, new_digest
-from meshmoe.state.paths import NAME_FILE, store_for
+from meshmoe.model.store.unit_names import (
+    DIGEST_BYTES,
+    MANIFEST_NAME,
+    ORIGIN_FILE,
+    TRUNK_NAME,
+    UnitName,
+    digest_of,
+    new_digest,
+)
+from meshmoe.state.paths import NAME_FILE, name_of_store, store_for, stores_of
 
 logger = logging.getLogger(__name__)
 
@@ -41,52 +53,110 @@ _ENTRY = struct.Struct(f"<H{DIGEST_BYTES}s")
 _CHUNK_BYTES = 4 << 20
 
 
-def download_digest(origin: str) -> str:
-    """Return what stands in for the digest of the model ``owner/name[:tag]@commit`` while it is downloaded."""
-    return digest_of(origin.encode()).hex()
+def download_digest(model: ModelRef) -> str:
+    """Return what stands in for a model's digest while it is downloaded. Earlier records have only the commit."""
+    return digest_of(model.files.weights or model.origin.encode()).hex()
 
 
-def staging_store(state_dir: Path, origin: str) -> Path:
+def staging_store(state_dir: Path, model: ModelRef) -> Path:
     """Return a node's directory for its part of a download."""
-    return store_for(state_dir, download_digest(origin))
+    return store_for(state_dir, download_digest(model))
 
 
-def create_staging(store: Path, origin: str, name: str) -> None:
-    """Make a `staging_store`, which is listed under ``name``. Raises as `write_whole`."""
-    write_whole(store / NAME_FILE, name.encode())
-    write_whole(store / ORIGIN_FILE, origin.encode())
+def create_staging(state_dir: Path, model: ModelRef) -> Path:
+    """Make a model's `staging_store`, and delete those of other weights that have had its name.
+
+    Raises:
+        MeshmoeError: It cannot be written.
+        OSError: The part that an earlier release has downloaded cannot be moved.
+    """
+    store = staging_store(state_dir, model)
+    earlier = store_for(state_dir, digest_of(model.origin.encode()).hex())
+    if earlier.exists() and not store.exists():
+        store = earlier.rename(earlier.with_name(store.name))
+    for other in stores_of(state_dir):
+        is_unfinished = (other / ORIGIN_FILE).exists() and not (other / MANIFEST_NAME).exists()
+        if other != store and is_unfinished and name_of_store(other) == model.name:
+            shutil.rmtree(other, ignore_errors=True)
+    write_whole(store / NAME_FILE, model.name.encode())
+    write_whole(store / ORIGIN_FILE, model.origin.encode())
+    return store
+
+
+class _Place(NamedTuple):
+    """Where an expert is: in which file, and as which of how many."""
+
+    path: Path
+    position: int
+    total: int
 
 
 class Staging:
-    """The downloads in a `staging_store`. Its methods block, and only one thread at a time may call them.
+    """The downloads in a `staging_store`. Its methods block, and only one thread at a time may change it.
 
     They raise `CapacityError` if the disk is full, and `CheckpointError` or `OSError` if it fails.
 
     Attributes:
+        directory: Has its files.
         digests: Those of the experts that are here. The mapping is replaced, and never changed.
         trunk_bytes: The length of the trunk's beginning that is here.
     """
 
     def __init__(self, store: Path, layout_digest: bytes) -> None:
-        """Find the downloads of earlier attempts, given the model's `Manifest.layout_digest`."""
+        """Open it for a model with some `Manifest.layout_digest`. `resume` finds the experts of earlier attempts."""
         self._store = store
-        self._directory = store / f".hub-{layout_digest.hex()}"
-        self._trunk = self._directory / "trunk"
-        self._trunk_length = self._directory / "trunk-bytes"
+        self.directory = store / f".hub-{layout_digest.hex()}"
+        self._trunk = self.directory / "trunk"
+        self._trunk_length = self.directory / "trunk-bytes"
         self.trunk_bytes = 0
         with suppress(FileNotFoundError, ValueError):
             self.trunk_bytes = min(int(self._trunk_length.read_bytes()), self._trunk.stat().st_size)
         self.digests: dict[ExpertId, bytes] = {}
-        for _, digests in self._batches():
-            self.digests.update(digests)
+        self._places: dict[ExpertId, _Place] = {}
+
+    def resume(self) -> Iterator[int]:
+        """Take up the experts of earlier attempts, and yield the size of each batch. Damaged ones are deleted."""
+        for path, digests in self._batches():
+            content = read_range(path, _list_bytes(len(digests)), path.stat().st_size)
+            size_bytes = len(content) // len(digests)
+            units = (content[at * size_bytes : (at + 1) * size_bytes] for at in range(len(digests)))
+            if list(map(digest_of, units)) == list(digests.values()):
+                self._add(path, digests)
+                yield len(content)
+            else:
+                logger.warning("%s is damaged, and is downloaded again", path)
+                system.remove(path)
+
+    def _add(self, path: Path, digests: Mapping[ExpertId, bytes]) -> None:
+        self._places |= {expert: _Place(path, at, len(digests)) for at, expert in enumerate(digests)}
+        self.digests = {**self.digests, **digests}
+
+    def read_expert(self, expert: ExpertId, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read a range of the unit of an expert that is here."""
+        path, position, total = self._places[expert]
+        try:
+            size_bytes = (path.stat().st_size - _list_bytes(total)) // total
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+        return read_range(path, _list_bytes(total) + position * size_bytes + offset_bytes, length_bytes)
+
+    def read_trunk(self, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read a range of the trunk."""
+        return read_range(self._trunk, offset_bytes, length_bytes)
+
+    def discard(self, experts: Set[ExpertId], *, trunk: bool) -> None:
+        """Delete some experts, those that are stored with them, and perhaps the trunk. Do not use it afterwards."""
+        paths = [path for path, digests in self._batches() if not experts.isdisjoint(digests)]
+        for path in [*paths, *((self._trunk_length, self._trunk) if trunk else ())]:
+            system.remove(path)
 
     def put_experts(self, layer: int, units: Mapping[int, memoryview]) -> None:
         """Hash and store some experts of one layer, given their units by index."""
         digests = {ExpertId(layer, index): digest_of(unit) for index, unit in units.items()}
         listed = b"".join(_ENTRY.pack(expert.index, digest) for expert, digest in digests.items())
-        path = self._directory / f"experts-{layer}-{min(units)}-{len(units)}"
+        path = self.directory / f"experts-{layer}-{min(units)}-{len(units)}"
         write_whole(path, b"".join([with_checksum(listed), *units.values()]))
-        self.digests = {**self.digests, **digests}
+        self._add(path, digests)
 
     def append_to_trunk(self, content: memoryview) -> None:
         """Store the range of the trunk that follows `trunk_bytes`."""
@@ -140,7 +210,7 @@ class Staging:
 
     def _batches(self) -> Iterator[tuple[Path, dict[ExpertId, bytes]]]:
         """Yield each file of experts with their digests, in its order. A file whose list is damaged is deleted."""
-        for path in sorted(self._directory.glob("experts-*")):
+        for path in sorted(self.directory.glob("experts-*")):
             if (match := _EXPERTS.match(path.name)) is None:
                 continue
             layer, count = map(int, match.groups())

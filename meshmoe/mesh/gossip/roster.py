@@ -19,7 +19,7 @@ from meshmoe.mesh.gossip.reach import are_linked, connected_parts
 from meshmoe.mesh.gossip.values import VALUE_BYTES_MAX
 from meshmoe.mesh.gossip.view import NodeView, reaches_of
 from meshmoe.mesh.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
-from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.records import DownloadReport, Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport
 
 FORGET_AFTER_S = 30 * 24 * 3600
@@ -93,6 +93,12 @@ def switch_reports(views: Views, me: NodeId, ledger: Ledger) -> dict[NodeId, Swi
         if node != me and not is_leaving and not (is_turn and is_fetching):
             reports[node] = view.switch
     return reports
+
+
+def download_reports(views: Views, me: NodeId) -> dict[NodeId, DownloadReport | None]:
+    """Return the reports of the peers that take part in a download."""
+    staying = (view for view in views.values() if view.info is None or view.info.state != "leaving")
+    return {view.node: view.download for view in staying if view.node != me}
 
 
 def parts_without(views: Views, node: NodeId) -> list[set[NodeId]]:

@@ -34,7 +34,7 @@ from meshmoe.mesh.gossip.deletions import Deletions
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
-from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.records import DownloadReport, Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport, Unloading
 
 VALUE_BYTES_MAX = 8192
@@ -430,6 +430,7 @@ type Value = (
     | KvEpoch
     | Stored
     | Waiting
+    | DownloadReport
     | Absent
     | Reach
     | Usage
@@ -450,6 +451,7 @@ _SINGLE: dict[str, type[Value]] = {
     "runner": RunnerReport,
     "stored": Stored,
     "waiting": Waiting,
+    "download": DownloadReport,
     "absent": Absent,
     "reach": Reach,
     "usage": Usage,

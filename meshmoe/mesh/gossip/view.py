@@ -36,7 +36,7 @@ from meshmoe.mesh.gossip.values import (
     unpack_bitmap,
 )
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
-from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.records import DownloadReport, Ledger, SwitchReport
 from meshmoe.mesh.switching.target import RunnerReport
 
 
@@ -67,6 +67,7 @@ class NodeView(msgspec.Struct, frozen=True):
         usage: What each person has used of it.
         deletions: The deleted chats that it lists for the mesh.
         waiting: Its parts of the shared models that wait for their turn.
+        download: Its part in the mesh's latest download.
         session: Changes whenever it closes its shared model.
     """
 
@@ -93,6 +94,7 @@ class NodeView(msgspec.Struct, frozen=True):
     usage: Usage | None = None
     deletions: Deletions | None = None
     waiting: Waiting | None = None
+    download: DownloadReport | None = None
     session: int = 0
 
     @property

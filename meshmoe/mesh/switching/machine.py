@@ -11,8 +11,7 @@
 
 No stage is stored: it follows from whether the switch has been decided, and from its outcome.
 
-A model that no node has is first proposed for download. Each node then gets a part of it from the hub, after which the
-proposer knows its digest, and proposes it as above.
+A model that no node has is downloaded first: see `meshmoe.mesh.switching.download`.
 
 The mesh remembers the models that users have shared. A request for one of them starts a switch too, a *turn*, for which
 the nodes use the weights and the plans that they had before. It waits for a node that has joined since only if the
@@ -26,7 +25,7 @@ wrong model, and takes the same way from ``loading``.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -36,7 +35,6 @@ from meshmoe.core.units import format_size
 from meshmoe.memory.division import missing_bytes
 from meshmoe.mesh.switching.records import (
     NO_MODEL,
-    TEXT_CHARS_MAX,
     Failure,
     Ledger,
     ModelRef,
@@ -83,15 +81,6 @@ class Propose:
     forced: bool = False
     may_sleep: bool = False
     is_turn: bool = False
-    is_download: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Downloaded:
-    """The nodes have all weights of the download that this node has proposed, which has turned out to be ``model``."""
-
-    switch: SwitchId
-    model: ModelRef
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +139,7 @@ class Failed:
     switch: SwitchId
     reason: str
     outcome: Outcome = Outcome.FAILED
+    damaged_file: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +163,7 @@ class Wake:
 
 
 type SwitchEvent = (Propose | MakeDefault | Unshare | LedgerReceived | PeersChanged | ModelDropped) | (
-    ModelChosen | Prepared | Downloaded | Failed | Coverage | Wake
+    ModelChosen | Prepared | Failed | Coverage | Wake
 )
 
 
@@ -221,6 +211,29 @@ class _Timer:
         return now >= self.due_s
 
 
+class Watch:
+    """Decides when the preparation for a proposal has failed."""
+
+    def __init__(self, config: SwitchConfig) -> None:
+        self._stall_s = config.stall_s
+        self._unfit = _Timer(config.refuse_s)
+        self._stalled = _Timer(config.stall_s)
+
+    @property
+    def due_s(self) -> float:
+        """When `failure` returns one, unless something changes."""
+        return min(self._unfit.due_s, self._stalled.due_s)
+
+    def failure(
+        self, obstacle: Failure | None, reported: Mapping[NodeId, Preparation], late: Sequence[NodeId], now: float
+    ) -> Failure | None:
+        """Return an obstacle that has lasted, or blame the ``late`` nodes if no report has changed for too long."""
+        progress = None if any(one.awaits_hub for one in reported.values()) else reported
+        if self._unfit.has_lasted(True if obstacle else None, now) or self._stalled.has_lasted(progress, now):
+            return obstacle or Failure(Outcome.FAILED, f"no progress for {self._stall_s:.0f} s on {', '.join(late)}")
+        return None
+
+
 class SwitchMachine:
     """One node's part in switching the mesh's model.
 
@@ -238,7 +251,8 @@ class SwitchMachine:
         self.peers: Mapping[NodeId, SwitchReport | None] = {}
         self._drop_model()
         # The command that made this proposal has reported an error, so the switch must not happen by surprise later.
-        if (own := ledger.preparing) is not None and own.by == node:
+        # Earlier releases also stored downloads here.
+        if (own := ledger.preparing) is not None and (own.by == node or own.is_download):
             self._fail(own.id, f"{node} stopped during the switch")
 
     def _drop_model(self) -> None:
@@ -249,8 +263,7 @@ class SwitchMachine:
         self._fetching = False
         self._shared = None
         config = self._config
-        self._unfit = _Timer(config.refuse_s)
-        self._prepare_stalled = _Timer(config.stall_s)
+        self._watch = Watch(config)
         self._unheld = _Timer(config.revert_s)
         self._load_stalled = _Timer(config.stall_s)
 
@@ -272,8 +285,7 @@ class SwitchMachine:
 
     def next_deadline(self) -> float:
         """When to `Wake` next."""
-        timers = self._unfit, self._prepare_stalled, self._unheld, self._load_stalled
-        return min(timer.due_s for timer in timers)
+        return min(self._watch.due_s, self._unheld.due_s, self._load_stalled.due_s)
 
     def handle(self, event: SwitchEvent, now: float) -> list[SwitchEffect]:
         """Handle one event at ``now``, in monotonic seconds, and return the effects to carry out in order."""
@@ -292,14 +304,10 @@ class SwitchMachine:
 
     def _take_in(self, event: SwitchEvent) -> None:
         match event:
-            case Propose(model, previous, wall_ms, forced, may_sleep, is_turn, is_download):
+            case Propose(model, previous, wall_ms, forced, may_sleep, is_turn):
                 number = max(wall_ms, self.ledger.last_id[0] + 1)
                 switch = Switch(number, self._node, model, previous, forced, may_sleep=may_sleep, is_turn=is_turn)
-                self._record(Ledger(proposed=replace(switch, is_download=is_download)))
-            case Downloaded(download, model):
-                if (proposed := self.ledger.preparing) is not None and proposed.id == download:
-                    number = self.ledger.last_id[0] + 1
-                    self._record(Ledger(proposed=replace(proposed, number=number, model=model, is_download=False)))
+                self._record(Ledger(proposed=switch))
             case MakeDefault(shared, wall_ms):
                 self.ledger = self.ledger.with_default((max(wall_ms, self.ledger.last_id[0] + 1), self._node), shared)
             case Unshare(model, wall_ms):
@@ -329,11 +337,10 @@ class SwitchMachine:
         self.ledger = self.ledger.merged(ledger)
 
     def _fail(self, switch: SwitchId, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
-        failure = reason if len(reason) <= TEXT_CHARS_MAX else f"{reason[:90]} ... {reason[95 - TEXT_CHARS_MAX :]}"
         if (proposed := self.ledger.preparing) is not None and proposed.id == switch:
-            self._record(Ledger(proposed=replace(proposed, outcome=outcome, failure=failure)))
+            self._record(Ledger(proposed=proposed.failed(outcome, reason)))
         elif (decided := self.ledger.loading) is not None and decided.id == switch:
-            self._record(Ledger(replace(decided, outcome=outcome, failure=failure)))
+            self._record(Ledger(decided.failed(outcome, reason)))
 
     # -- before the decision -------------------------------------------------------------------------------------------
 
@@ -345,8 +352,7 @@ class SwitchMachine:
             self._preparing = switch
             self._preparation = None
             self._fetching = False
-            self._unfit = _Timer(self._config.refuse_s)
-            self._prepare_stalled = _Timer(self._config.stall_s)
+            self._watch = Watch(self._config)
             out.append(Prepare(proposal))
 
     def _judge_proposal(self, now: float, out: list[SwitchEffect]) -> None:
@@ -358,17 +364,13 @@ class SwitchMachine:
         late = [node for node, one in everyone.items() if one is None or not one.ready]
         all_reported = len(reported) == len(everyone)
         obstacle = obstacle_to(proposal.model, reported, forced=proposal.forced) if all_reported else None
-        if proposal.is_download and all_reported:
-            obstacle = _obstacle_to_download(proposal, reported) or obstacle
         if proposal.is_turn and all_reported and _suffice_with_trunks(proposal, reported):
             late = []
-        if self._unfit.has_lasted(True if obstacle else None, now) or self._prepare_stalled.has_lasted(reported, now):
-            stall = Failure(Outcome.FAILED, f"no progress for {self._config.stall_s:.0f} s on {', '.join(late)}")
-            outcome, text = obstacle or stall
-            self._fail(proposal.id, text, outcome)
+        if (failure := self._watch.failure(obstacle, reported, late, now)) is not None:
+            self._fail(proposal.id, failure.text, failure.outcome)
         elif obstacle or not all_reported:
             return
-        elif not late and not proposal.is_download:
+        elif not late:
             previous = self.ledger.model or proposal.previous
             decided = replace(proposal, previous=previous, previous_may_sleep=self.ledger.may_sleep)
             self._record(Ledger(decided))
@@ -410,18 +412,6 @@ def _suffice_with_trunks(proposal: Switch, nodes: Mapping[NodeId, Preparation]) 
     equipped = {node: one for node, one in nodes.items() if one.has_trunk}
     are_ready = all(one.ready for one in equipped.values())
     return are_ready and not obstacle_to(proposal.model, equipped, forced=proposal.forced)
-
-
-def _obstacle_to_download(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> Failure | None:
-    model = proposal.model
-    if proposal.by not in nodes:
-        return Failure(Outcome.FAILED, f"{proposal.by} has gone away: repeat the command to resume the download")
-    disks = [model.expert_bytes_total if one.disk_bytes is None else one.disk_bytes for one in nodes.values()]
-    if sum(disks) >= model.expert_bytes_total:
-        return None
-    lacking_bytes = (model.expert_bytes_total - sum(disks)) * model.expert_file_bytes // model.expert_bytes_total
-    words = f"the nodes' disks lack {format_size(lacking_bytes)} for it: free some space, or add a machine"
-    return Failure(Outcome.FAILED, words)
 
 
 def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced: bool) -> Failure | None:

@@ -6,7 +6,10 @@ nodes that have received the same records agree, in whatever order and however o
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from enum import StrEnum
+from hashlib import sha256
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -43,6 +46,26 @@ class Failure(NamedTuple):
     text: str
 
 
+class FileDigests(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies a download by the digests that its publisher lists, whatever its name and its commit.
+
+    Attributes:
+        weights: The SHA-256 of its only file of weights, or else a digest of those of all. Empty if it is not known.
+        everything: A digest of those of all its files, including the tokenizer's.
+    """
+
+    weights: Annotated[bytes, Meta(max_length=32)] = b""
+    everything: Annotated[bytes, Meta(max_length=16)] = b""
+
+    @classmethod
+    def of(cls, weights: Sequence[str], others: Sequence[str]) -> FileDigests:
+        """Combine the files' digests, which are in hex where the publisher lists any."""
+        combined = sha256(" ".join(sorted(weights)).encode()).digest()
+        if len(weights) == 1 and re.fullmatch("[0-9a-f]{64}", weights[0]):
+            combined = bytes.fromhex(weights[0])
+        return cls(combined, sha256(" ".join(sorted([*weights, *others])).encode()).digest()[:16])
+
+
 class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     """A model, described well enough for a node to decide whether it fits and to fetch it from peers.
 
@@ -61,6 +84,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         revision: The commit of ``hub_name`` from which nodes may download its experts; empty if there is none.
         expert_file_bytes: The size of its experts in files.
         other_file_bytes: The size of its other weights in files.
+        files: Its files on the hub, by which nodes find its experts there once ``revision`` is gone.
     """
 
     digest: Digest
@@ -79,6 +103,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     revision: Annotated[str, Meta(max_length=REVISION_CHARS_MAX)] = ""
     expert_file_bytes: ByteCount = 0
     other_file_bytes: ByteCount = 0
+    files: FileDigests = FileDigests()
 
     @property
     def origin(self) -> str:
@@ -114,8 +139,9 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         may_sleep: Whether the model sleeps when it is idle.
         previous_may_sleep: The same for the previous model.
         is_turn: Whether a request has asked for a model that is shared already. No weights move then.
-        is_download: Whether the model's digest is only a stand-in, because the nodes have yet to download its weights.
-            Such a proposal is never decided, but replaced by one of the real model.
+        is_download: Whether it is the record of `meshmoe.mesh.switching.download`, whose model has only a stand-in
+            for its digest until it is held.
+        damaged_file: For such a record, the file that differed from the publisher's. Nodes delete their parts of it.
     """
 
     number: Generation
@@ -129,6 +155,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     previous_may_sleep: bool = False
     is_turn: bool = False
     is_download: bool = False
+    damaged_file: Text = ""
 
     @property
     def id(self) -> SwitchId:
@@ -147,6 +174,11 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     def has_failed(self) -> bool:
         """Whether it was refused before its decision, or reverted after it."""
         return self.outcome not in (None, Outcome.HELD)
+
+    def failed(self, outcome: Outcome, reason: str) -> Switch:
+        """Return the record of its failure. A reason that is too long loses its middle."""
+        failure = reason if len(reason) <= TEXT_CHARS_MAX else f"{reason[:90]} ... {reason[95 - TEXT_CHARS_MAX :]}"
+        return msgspec.structs.replace(self, outcome=outcome, failure=failure)
 
 
 class SharedRef(msgspec.Struct, frozen=True, array_like=True):
@@ -312,8 +344,8 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         return next((one for one in (self.decided, self.proposed) if one is not None and one.id == switch), None)
 
     def stage_of(self, switch: Switch) -> str:
-        """Name the stage of one of the ledger's two switches; see `meshmoe.mesh.switching.machine`."""
-        if switch == self.proposed:
+        """Name the stage of a download, or of one of the ledger's two switches."""
+        if switch == self.proposed or switch.is_download:
             return "refused" if switch.has_failed else "preparing"
         return "reverted" if switch.has_failed else switch.outcome or "loading"
 
@@ -352,6 +384,8 @@ class Preparation(msgspec.Struct, frozen=True, array_like=True):
         bytes_per_s: The recent rate at which it fetches.
         disk_bytes: How much of the experts its disk can take, counted like ``capacity_bytes``; None for no limit.
         can_download: Whether it takes a part of the experts that are on no disk; None until ``stored`` is complete.
+        awaits_hub: Whether it has open requests to the hub. The hub's client limits that wait, as it does for ``pull``.
+        verified_bytes: How much of a download it has checked against the publisher's digests.
     """
 
     switch: SwitchId
@@ -365,6 +399,8 @@ class Preparation(msgspec.Struct, frozen=True, array_like=True):
     bytes_per_s: ByteCount = 0
     disk_bytes: ByteCount | None = None
     can_download: bool | None = None
+    awaits_hub: bool = False
+    verified_bytes: ByteCount = 0
 
     @property
     def space_bytes(self) -> int:
@@ -382,3 +418,15 @@ class SwitchReport(msgspec.Struct, frozen=True, array_like=True):
 
     model_digest: Digest | None = None
     preparation: Preparation | None = None
+
+
+class DownloadReport(msgspec.Struct, frozen=True, array_like=True):
+    """A node's copy of the record of the mesh's latest download, and its part in it. Its gossip key is ``download``."""
+
+    download: Switch
+    preparation: Preparation | None = None
+
+    def __post_init__(self) -> None:
+        """Validate the record. msgspec also calls this when it decodes."""
+        if self.download.model.experts > EXPERTS_MAX:
+            raise ValueError("the model has too many experts")

@@ -52,13 +52,17 @@ class _Written(msgspec.Struct, frozen=True, array_like=True):
     is_link: bool = False
 
 
-def file_digest(path: Path, like: str = "") -> str:
-    """Compute a file's digest as the hub does: git's SHA-1 if ``like`` is one, and otherwise SHA-256."""
-    state = hashlib.sha256()
+def new_file_digest(size_bytes: int, like: str = "") -> hashlib._Hash:
+    """Begin a file's digest as the hub does: git's SHA-1 if ``like`` is one, and otherwise SHA-256."""
     if len(like) == 40:
-        state = hashlib.sha1(f"blob {path.stat().st_size}\0".encode(), usedforsecurity=False)
+        return hashlib.sha1(f"blob {size_bytes}\0".encode(), usedforsecurity=False)
+    return hashlib.sha256()
+
+
+def file_digest(path: Path, like: str = "") -> str:
+    """Compute the `new_file_digest` of a whole file."""
     with path.open("rb") as file:
-        return hashlib.file_digest(file, lambda: state).hexdigest()
+        return hashlib.file_digest(file, lambda: new_file_digest(path.stat().st_size, like)).hexdigest()
 
 
 def _entry(path: Path, digest: str) -> _Written:

@@ -21,8 +21,10 @@ class HubUnits:
         failure: Why a read has failed, after which it supplies nothing more. Empty until then.
     """
 
-    def __init__(self, origin: str, store: PartialStore) -> None:
+    def __init__(self, origin: str, store: PartialStore, name: str = "", weights_digest: bytes = b"") -> None:
         """Look ``owner/name[:tag]@commit`` up, and read its headers into the store's directory. Blocks for seconds.
+
+        The other arguments find the weights if that commit is gone; see `look_up_again`.
 
         Raises:
             MeshmoeError: The hub is unreachable, or does not have this model.
@@ -30,7 +32,7 @@ class HubUnits:
         self.failure = ""
         self._origin = origin
         self._manifest = store.manifest
-        self._parts: HubParts = open_parts(origin, store.directory)
+        self._parts: HubParts = open_parts(origin, store.directory, name, weights_digest)
         if self._parts.layout_digest != store.manifest.layout_digest:
             self.close()
             raise CheckpointError(f"{origin} has other experts than the mesh's model")

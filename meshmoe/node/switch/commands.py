@@ -44,6 +44,7 @@ from meshmoe.mesh.switching.records import (
     Switch,
     SwitchId,
 )
+from meshmoe.node.switch.download_driver import DownloadDriver
 from meshmoe.node.switch.driver import Host, SwitchDriver, story_of
 from meshmoe.node.switch.preparing import Candidate, can_page, describe_on_hub, try_model
 from meshmoe.state.phase import Phase
@@ -55,7 +56,8 @@ from meshmoe.status.schema import SwitchStatus
 class SwitchCommands:
     """Proposes switches on one node, waits for their outcome, and describes their progress."""
 
-    def __init__(self, settings: NodeSettings, driver: SwitchDriver, host: Host) -> None:
+    def __init__(self, settings: NodeSettings, driver: SwitchDriver, downloads: DownloadDriver, host: Host) -> None:
+        self._downloads = downloads
         self._settings = settings
         self._driver = driver
         self._files = driver.files
@@ -90,14 +92,21 @@ class SwitchCommands:
         else:
             ref = await self._look_up(model) if isinstance(model, str) else model
         previous = self._ledger.model or self._require_model()
+        switch: Switch | None
         if ref.digest != previous.digest:
             self._require_model()
             if ref.experts > EXPERTS_MAX:
                 raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
-            is_download = ref.digest == download_digest(ref.origin)
-            self._driver.feed(Propose(ref, previous, _wall_ms(), forced, may_sleep, is_download=is_download))
-            switch = self._ledger.proposed
+            proposal = Propose(ref, previous, _wall_ms(), forced, may_sleep)
+            if ref.digest == download_digest(ref):
+                switch = await self._download(proposal)
+                ref = switch.model
+            else:
+                self._downloads.cancel(_overtaken(self._settings.node, ref))
+                self._driver.feed(proposal)
+                switch = self._ledger.proposed
         else:
+            self._downloads.cancel(f"it was cancelled on {self._settings.node}")
             if (pending := self._ledger.preparing) is not None:
                 self._driver.feed(Failed(pending.id, f"it was cancelled on {self._settings.node}"))
             self._files.keep_choice(None)
@@ -110,6 +119,36 @@ class SwitchCommands:
             await self._outcome(switch.id, ref)
         await self._files.save()
         return ref.name, switch is not None
+
+    async def _download(self, proposal: Propose) -> Switch:
+        """Have the nodes download a model, and return the switch to it. Raises as `use`."""
+        machine = self._downloads.machine
+        wanted = proposal.model
+
+        def has_ended() -> bool:
+            return self._driver.is_paused or machine.pending is None or machine.pending.model.digest != wanted.digest
+
+        self._downloads.feed(proposal)
+        await self._host.until(has_ended)
+        download = machine.latest
+        if download is None or self._driver.is_paused:
+            raise NotReadyError(f"node {self._settings.node} is leaving: repeat the command on another node")
+        if download_digest(download.model) != wanted.digest:
+            raise MeshmoeError(_overtaken(download.by, download.model))
+        if download.has_failed:
+            raise _error_of(download, "refused")
+
+        def successor() -> Switch | None:
+            switches = filter(None, (self._ledger.proposed, self._ledger.decided))
+            return next((one for one in switches if one.model == download.model and one.id > download.id), None)
+
+        with trio.move_on_after(DEFAULT.revert_s):  # A user on another node may have asked for the same download.
+            await self._host.until(successor)
+        if (switch := successor()) is None:
+            raise MeshmoeError(
+                f"{download.model.name} is downloaded, but {download.by} has gone away: repeat the command"
+            )
+        return switch
 
     async def take_turn(self, digest: str) -> None:
         """Switch to another shared model. Returns once that is loaded, or another switch has come first.
@@ -145,12 +184,12 @@ class SwitchCommands:
 
     def cancel_download(self, text: str) -> str:
         """End the mesh's download if a user's text names its model. Returns that model's name, or else nothing."""
-        pending = self._ledger.preparing
-        if pending is None or not pending.is_download:
+        pending = self._downloads.machine.pending
+        if pending is None:
             return ""
         if resolve(text, former_names([KnownModel(pending.model)]), Match.FULL) is None:
             return ""
-        self._driver.feed(Failed(pending.id, f"it was cancelled on {self._settings.node}"))
+        self._downloads.cancel(f"it was cancelled on {self._settings.node}")
         return pending.model.name
 
     async def stop_sharing(self, digest: str) -> None:
@@ -203,14 +242,15 @@ class SwitchCommands:
             self._checking = None
 
     async def _look_up(self, name: str) -> ModelRef:
-        """Describe a model on the hub. If this node has the trunk of that commit, the model's digest is known."""
+        """Describe a model on the hub. If this node has the trunk of those files, the model's digest is known."""
         with self._checking_model(name):
             try:
                 ref = await trio.to_thread.run_sync(describe_on_hub, self._settings, name, abandon_on_cancel=True)
             except (ConfigError, HubAccessError, UnknownModelError) as error:
                 advice = "The nodes need that when they start; `meshmoe pull NAME` instead downloads all of it here"
                 raise type(error)(f"{error}. {advice}") from None
-            for known in [one.ref for one in self._files.history.models if one.ref.origin == ref.origin]:
+            models = [one.ref for one in self._files.history.models]
+            for known in [one for one in models if one.origin == ref.origin or one.files == ref.files]:
                 if known.digest == self._require_model().digest:
                     return known
                 if (candidate := await self._files.find(known)) is not None:
@@ -249,13 +289,10 @@ class SwitchCommands:
         switch = self._successor(switch_id)
         if switch.id != switch_id and switch.is_turn and self._is_listed(model):
             return  # It has been loaded, and requests for another model have been waiting.
-        if not _is_for(switch, model):
-            raise MeshmoeError(f"{switch.by} has asked for {switch.model.name} meanwhile, which takes precedence")
+        if switch.model.digest != model.digest:
+            raise MeshmoeError(_overtaken(switch.by, switch.model))
         if switch.has_failed:
-            story = story_of(switch, ledger.stage_of(switch))
-            if switch.outcome == Outcome.NO_FILES:
-                raise RequestError(story, code="model_files_missing", http_status=409)
-            raise CapacityError(story) if switch.outcome == Outcome.NO_CAPACITY else MeshmoeError(story)
+            raise _error_of(switch, ledger.stage_of(switch))
         if self._driver.is_paused:
             raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
         with trio.move_on_after(DEFAULT.revert_s):  # A holder may have died since.
@@ -268,12 +305,11 @@ class SwitchCommands:
         return switch
 
     def _is_listed(self, model: ModelRef) -> bool:
-        refs = (one.ref for one in self._ledger.shared_models)
-        return any(model.digest in (ref.digest, download_digest(ref.origin)) for ref in refs)
+        return any(one.ref.digest == model.digest for one in self._ledger.shared_models)
 
     def _has_ended(self, switch_id: SwitchId, model: ModelRef) -> bool:
         switch = self._successor(switch_id)
-        if self._driver.is_paused or switch.has_failed or not _is_for(switch, model):
+        if self._driver.is_paused or switch.has_failed or switch.model.digest != model.digest:
             return True
         is_held = switch.outcome == Outcome.HELD and self._driver.machine.report.model_digest == switch.model.digest
         return is_held and (self._host.worker is not None or self._host.phase == Phase.ASLEEP)
@@ -290,13 +326,28 @@ class SwitchCommands:
             "back, or choose a model with `meshmoe model use NAME`"
         )
 
+    @property
+    def is_preparing(self) -> bool:
+        """Whether the nodes prepare for a switch, or download a model."""
+        return bool(self._ledger.preparing or self._downloads.machine.pending)
+
     async def until_preparing(self) -> None:
-        """Wait until the nodes prepare for a switch."""
-        await self._host.until(lambda: self._ledger.preparing)
+        """Wait until the node `is_preparing`."""
+        await self._host.until(lambda: self.is_preparing)
+
+    def _shown(self) -> Switch | None:
+        """Return the switch or download that a user waits for. The turns during a download do not hide it."""
+        switch = self._ledger.loading or self._ledger.latest
+        download = self._downloads.machine.latest
+        if download is None or download.outcome == Outcome.HELD:
+            return switch
+        if switch is None or (download.outcome is None and (switch.is_turn or switch.outcome is not None)):
+            return download
+        return download if download.id > switch.id and switch.outcome is not None else switch
 
     def status(self) -> SwitchStatus | None:
         """Describe the switch that is in progress, or else the last one."""
-        switch = self._ledger.loading or self._ledger.latest
+        switch = self._shown()
         if self._checking is not None or switch is None:
             return self._checking and msgspec.structs.replace(self._checking)
         status = SwitchStatus(
@@ -306,15 +357,20 @@ class SwitchCommands:
             stage=self._ledger.stage_of(switch),
             failure=switch.failure,
         )
-        if self._driver.machine.is_outdated and not switch.failure:
+        if self._driver.machine.is_outdated and not switch.failure and not switch.is_download:
             status.stage = "draining"
             status.waiting_for = list(self._host.machine.busy_nodes())
         elif status.stage == "preparing":
-            everyone = self._driver.machine.preparations()
+            everyone = (self._downloads if switch.is_download else self._driver).machine.preparations()
             reported = {node: one for node, one in everyone.items() if one is not None}
             status.is_download = switch.is_download
+            verified_bytes = max((one.verified_bytes for one in reported.values()), default=0)
+            if verified_bytes:
+                status.is_verifying = True
+                status.done_bytes = verified_bytes
+                status.total_bytes = switch.model.expert_file_bytes + switch.model.other_file_bytes
             # A total that lacks some nodes would seem nearly done, and then jump.
-            if all(one is not None and (one.total_bytes or one.ready) for one in everyone.values()):
+            elif all(one and (one.total_bytes or one.ready or one.can_download is False) for one in everyone.values()):
                 status.done_bytes = sum(one.done_bytes for one in reported.values())
                 status.total_bytes = sum(one.total_bytes for one in reported.values())
                 status.progress = mesh_progress(
@@ -327,9 +383,15 @@ class SwitchCommands:
         return status
 
 
-def _is_for(switch: Switch, model: ModelRef) -> bool:
-    """Return whether a switch brings a model, which may have been described before its download."""
-    return model.digest in (switch.model.digest, download_digest(switch.model.origin))
+def _overtaken(node: str, model: ModelRef) -> str:
+    return f"{node} has asked for {model.name} meanwhile, which takes precedence"
+
+
+def _error_of(switch: Switch, stage: str) -> MeshmoeError:
+    story = story_of(switch, stage)
+    if switch.outcome == Outcome.NO_FILES:
+        return RequestError(story, code="model_files_missing", http_status=409)
+    return CapacityError(story) if switch.outcome == Outcome.NO_CAPACITY else MeshmoeError(story)
 
 
 def _wall_ms() -> int:

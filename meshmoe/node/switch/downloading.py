@@ -1,24 +1,28 @@
 """One node's part in downloading a proposed model from the hub, so that no machine needs all of it.
 
-A model that is new to the mesh takes two proposals. In the first, each node downloads and hashes its own part of the
-experts, and the proposer also the trunk. The proposer then gathers the digests into the manifest, and proposes the real
-model. In that ordinary switch, the nodes move their parts into their stores, and copy the rest from each other.
+Each node downloads and hashes its own part of the experts. The proposer also downloads the trunk, verifies all parts
+against the publisher's digests (`gathering`), and computes the manifest. In the ordinary switch that follows, the nodes
+move their parts into their stores, and copy the rest from each other.
 
-Every node looks the model up itself, by its name and commit. In any switch, only experts that are on no disk come from
-the hub. If a node fails, or cannot use the hub, the others divide its part.
+Every node looks the model up itself. In any switch, only experts that are on no disk come from the hub. If a node
+fails, stalls or cannot use the hub, the others divide its part, and one of them stands in for the proposer.
 """
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.library.hub.assembling", "meshmoe.library.hub.parts"]
+__lazy_modules__ = [
+    "meshmoe.library.hub.assembling",
+    "meshmoe.library.hub.parts",
+    "meshmoe.library.hub.resuming",
+    "meshmoe.library.hub.verifying",
+    "meshmoe.node.switch.gathering",
+]
 
-import io
 import logging
-import random
+import math
 import shutil
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -26,24 +30,27 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, WireError
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, WireError
 from meshmoe.core.expert_sets import NO_EXPERTS, ExpertSet, ExpertSizes
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.library.hub.assembling import assemble_store
 from meshmoe.library.hub.parts import HubParts, open_parts
+from meshmoe.library.hub.resuming import DamagedFileError
 from meshmoe.library.hub.staging import Staging, create_staging, staging_store
+from meshmoe.library.hub.verifying import file_checks
 from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.removal import mark_in_use, release_in_use
-from meshmoe.mesh.switching.machine import SwitchMachine
 from meshmoe.mesh.switching.records import ModelRef, Preparation, Switch
 from meshmoe.mesh.switching.shares import download_of, missing_experts
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, digest_of
-from meshmoe.network.transfers.transfer import UnitClient
+from meshmoe.network.network import Network
+from meshmoe.node.switch.gathering import Gathering, offering_part
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.paths import store_for
 from meshmoe.state.settings import NodeSettings
+from meshmoe.tasks import open_service_nursery
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +63,15 @@ _BATCHES_AT_ONCE = 2
 _LOOK_S = 0.2
 """The interval at which a node with nothing to download looks at the others' reports."""
 
-_UNKNOWN = bytes(DIGEST_BYTES)
+STALL_S = 20.0
+"""A node that has waited this long for a byte leaves its part to the others, until bytes arrive again."""
+
+RETRY_S = 30.0
+_FAILURES_MAX = 3
+"""After an error, a node takes part again after that pause, unless it has had this many in a row."""
+
+type Preparations = Callable[[], Mapping[NodeId, Preparation | None]]
+"""Returns the progress of each present node."""
 
 type _Put = Callable[[int, Mapping[int, memoryview]], None]
 """Stores some experts, given their layer and their units by index. Blocks."""
@@ -66,41 +81,18 @@ def disk_space_for(model: ModelRef, state_dir: Path) -> int:
     """Return how much of a model's experts a node's disk can take beside the trunk, in bytes of memory. Blocks."""
     store = store_for(state_dir, model.digest)
     free_bytes = shutil.disk_usage(next(filter(Path.exists, (store, *store.parents)))).free
-    here_bytes = sum(map(directory_bytes, {store, staging_store(state_dir, model.origin)}))
+    here_bytes = sum(map(directory_bytes, {store, staging_store(state_dir, model)}))
     space_bytes = free_bytes + here_bytes - model.other_file_bytes - SPARE_BYTES
     return max(0, space_bytes) * model.expert_bytes_total // max(1, model.expert_file_bytes)
 
 
-async def adopt_download(state_dir: Path, origin: str, store: PartialStore, moved: Callable[[], None]) -> None:
+async def adopt_download(state_dir: Path, model: ModelRef, store: PartialStore, moved: Callable[[], None]) -> None:
     """Move this node's part of a download, if it has one, into the model's store. ``moved`` follows each batch."""
-    place = await trio.to_thread.run_sync(staging_store, state_dir, origin)
+    place = await trio.to_thread.run_sync(staging_store, state_dir, model)
     if await trio.to_thread.run_sync(place.exists):
         staging = await trio.to_thread.run_sync(Staging, place, store.manifest.layout_digest)
         while await trio.to_thread.run_sync(staging.move_batch, store):
             moved()
-
-
-class _DigestList:
-    """What a node serves of a model that is being downloaded, in place of a manifest.
-
-    That is the layout's digest, followed by that of every expert, which is zero unless the node has it.
-    """
-
-    def __init__(self, parts: HubParts, staging: Staging) -> None:
-        self._parts = parts
-        self._staging = staging
-        self._experts = list(parts.weights.experts())
-
-    def has_unit(self, unit: UnitName) -> bool:
-        return unit.kind == "manifest"
-
-    def unit_bytes(self, unit: UnitName) -> int:
-        return DIGEST_BYTES * (1 + len(self._experts))
-
-    def read_verified(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
-        digests = self._staging.digests
-        content = b"".join([self._parts.layout_digest, *(digests.get(one, _UNKNOWN) for one in self._experts)])
-        return memoryview(content)[offset_bytes : offset_bytes + length_bytes]
 
 
 class Downloader:
@@ -111,16 +103,20 @@ class Downloader:
     """
 
     def __init__(
-        self, settings: NodeSettings, switch: Switch, machine: SwitchMachine, report: Callable[..., None]
+        self, settings: NodeSettings, switch: Switch, preparations: Preparations, report: Callable[..., None]
     ) -> None:
         """``report`` changes fields of this node's `Preparation`."""
         self._settings = settings
         self._switch = switch
         self._model = switch.model
-        self._machine = machine
+        self._preparations = preparations
         self._report = report
         self._parts: HubParts | None = None
         self._problem: MeshmoeError | None = None
+        self._failures = 0
+        self._failed_at_bytes = 0
+        self._retry_s = math.inf
+        self._open_requests = 0
         self._sizes = ExpertSizes({})
         self._starts = [0]
         """The number in reports of each layer's first expert, followed by the count of all."""
@@ -148,49 +144,101 @@ class Downloader:
         if self._parts is not None:
             self._parts.close()
 
-    # -- the first proposal --------------------------------------------------------------------------------------------
+    # -- a model that no node has --------------------------------------------------------------------------------------
 
-    async def download(self, client: UnitClient, server: UnitServer) -> ModelRef:
-        """Download this node's part of a new model. Only the proposer returns, with the real model.
+    async def download(self, network: Network, server: UnitServer) -> ModelRef:
+        """Download this node's part of a new model. Only the node that verifies all parts returns, with the model.
 
         Raises:
-            MeshmoeError: The disk is full, no node can use the hub, or two nodes have got different bytes from it.
+            DamagedFileError: A file differs from the publisher's.
+            MeshmoeError: The disk is full, or no node can use the hub.
         """
-        model = self._model
-        is_proposer = self._switch.by == self._settings.node
-        place = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model.origin)
-        await trio.to_thread.run_sync(create_staging, place, model.origin, model.name)
+        place = await trio.to_thread.run_sync(create_staging, self._settings.state_dir, self._model)
         await trio.to_thread.run_sync(mark_in_use, place, self)
-        try:
-            parts = await self._open(place)
-        except MeshmoeError as error:
-            if is_proposer:
-                raise
-            self._give_up(error)
-            await trio.sleep_forever()
+        async with self._watching_hub():
+            parts = await self._open_patiently(place)
+            staging = await self._resume(place, parts)
+            with offering_part(server, self._model.digest, parts, staging):
+                await self._begin(staging.digests)
+                async with open_service_nursery() as nursery:
+                    nursery.start_soon(self._download_parts, place, staging.put_experts)
+                    await self._until_leading()
+                    return await self._assemble(network, parts, staging)
+
+    async def discard(self, file: str) -> None:
+        """Delete what this node has downloaded of a file that has turned out damaged. Call it before `close`."""
+        if (parts := self._parts) is None:
+            return
+
+        def delete() -> None:
+            staging = Staging(staging_store(self._settings.state_dir, self._model), parts.layout_digest)
+            for check in file_checks(parts.listed, parts.weights):
+                if check.file.name.endswith(file):
+                    staging.discard(check.experts, trunk=check.has_trunk)
+
+        await trio.to_thread.run_sync(delete)
+
+    async def _open_patiently(self, place: Path) -> HubParts:
+        while True:
+            try:
+                return await self._open(place)
+            except MeshmoeError as error:
+                self._give_up(error)
+            while self._problem is not None:
+                self._require_helper()
+                await trio.sleep(_LOOK_S)
+
+    async def _resume(self, place: Path, parts: HubParts) -> Staging:
         staging = await trio.to_thread.run_sync(Staging, place, parts.layout_digest)
-        server.offer(model.digest, _DigestList(parts, staging))
-        self._kept_bytes = staging.trunk_bytes + sum(map(parts.weights.expert_bytes, staging.digests))
-        self._offset_bytes += self._kept_bytes
-        if is_proposer:
-            self._other_bytes = model.other_file_bytes - staging.trunk_bytes
+        sizes = staging.resume()
+        size_bytes = staging.trunk_bytes
+        while True:
+            self._kept_bytes += size_bytes
+            self._offset_bytes += size_bytes
+            self._report(done_bytes=self._kept_bytes)
+            if not (size_bytes := await trio.to_thread.run_sync(next, sizes, 0)):
+                break
+        if self._switch.by == self._settings.node:
+            self._other_bytes = self._model.other_file_bytes - staging.trunk_bytes
         self._describe(parts.weights)
-        await self._begin(staging.digests)
-        while is_proposer and staging.trunk_bytes < parts.weights.trunk_bytes:
+        return staging
+
+    async def _download_parts(self, place: Path, put: _Put) -> None:
+        """Download until cancelled, because the part of a node that fails is divided again until all are verified."""
+        while True:
+            await self._download_missing(place, put)
+            await trio.sleep(_LOOK_S)
+
+    async def _until_leading(self) -> None:
+        """Wait until this node is to assemble the model: as the proposer, or as the first to stand in for that."""
+        proposer = self._switch.by
+        since_s = trio.current_time()
+        while proposer != self._settings.node and trio.current_time() <= since_s + STALL_S:
+            await trio.sleep(_LOOK_S)
+            reports = self._reports()
+            able = [node for node, one in reports.items() if one.can_download]
+            if (
+                proposer not in reports
+                or reports[proposer].can_download is not False
+                or able[:1] != [self._settings.node]
+            ):
+                since_s = trio.current_time()
+
+    async def _assemble(self, network: Network, parts: HubParts, staging: Staging) -> ModelRef:
+        """Download all that is no expert, verify the parts of all nodes, and make the model's first store."""
+        model = self._model
+        if parts.listed.digests != model.files:
+            raise CheckpointError(f"{model.name} has just been updated: repeat the command to resume the download")
+        self._other_bytes = model.other_file_bytes - staging.trunk_bytes
+        while staging.trunk_bytes < parts.weights.trunk_bytes:
             self._wanted()
-            read = partial(parts.read_trunk, staging.trunk_bytes, BATCH_BYTES)
-            content = await trio.to_thread.run_sync(read, abandon_on_cancel=True)
-            await trio.to_thread.run_sync(staging.append_to_trunk, content)
+            content = await self._insist(partial(parts.read_trunk, staging.trunk_bytes, BATCH_BYTES))
+            async with self._writing:
+                await trio.to_thread.run_sync(staging.append_to_trunk, content)
             self._kept_bytes += len(content)
             self._other_bytes -= len(content)
-        digests = None
-        while digests is None:  # Until the proposer has all digests, the part of a node that fails is divided again.
-            await trio.sleep(_LOOK_S)
-            await self._download_missing(place, staging.put_experts)
-            if is_proposer:
-                digests = await self._gather(parts, staging, client)
-        heads = await trio.to_thread.run_sync(parts.fetch_other_weights, abandon_on_cancel=True)
-        with closing(heads):
+        with closing(await self._insist(partial(parts.fetch_other_weights, staging.directory))) as heads:
+            digests = await self._verify(Gathering(network, model.digest, parts, staging), heads)
             assemble = partial(assemble_store, heads, staging, digests, self._settings.state_dir, model.name)
             manifest, encoder_digest = await trio.to_thread.run_sync(assemble)
         return msgspec.structs.replace(
@@ -200,49 +248,43 @@ class Downloader:
             encoder_digest=encoder_digest or None,
         )
 
-    async def _gather(self, parts: HubParts, staging: Staging, client: UnitClient) -> dict[ExpertId, bytes] | None:
-        """Collect the digests of all experts. Returns None if a node that has some has gone away.
+    async def _verify(self, gathering: Gathering, heads: Checkpoint) -> dict[ExpertId, bytes]:
+        """Wait for all parts, and verify them. That begins again if a node fails."""
+        failures = 0
+        while True:
+            await trio.sleep(_LOOK_S)
+            if missing_experts(self._reports().values(), self._model):
+                continue
+            peers = [node for node, one in self._reports().items() if one.stored and node != self._settings.node]
+            try:
+                digests = await gathering.verify(heads, peers, lambda done: self._report(verified_bytes=done))
+            except PeerError as error:
+                logger.info("verifying the download: %s", error)
+                self._report(verified_bytes=0)
+                with trio.move_on_after(STALL_S) as waiting:
+                    while all(peer in self._reports() for peer in peers):  # noqa: ASYNC110
+                        await trio.sleep(_LOOK_S)
+                failures += waiting.cancelled_caught  # The peer runs, so nobody takes over its part.
+                if failures == _FAILURES_MAX:
+                    raise
+                continue
+            if digests is not None:
+                return digests
 
-        One expert of each peer is downloaded here too, as is any on which nodes disagree. That exposes a peer whose hub
-        has other weights under the same name.
-        """
-        claims: dict[ExpertId, dict[NodeId, bytes]] = defaultdict(dict)
-        doubted = set()
-        for node in [node for node, one in self._reports().items() if one.stored]:
-            theirs = staging.digests
-            if node != self._settings.node:
-                try:
-                    theirs = await self._digests_of(node, parts, client)
-                except PeerError as error:
-                    logger.info("fetching digests from %s: %s", node, error)
-                    continue
-                doubted.update(random.sample(list(theirs), min(1, len(theirs))))
-            for expert, digest in theirs.items():
-                claims[expert][node] = digest
-        if len(claims) < self._model.experts:
-            return None
-        doubted.update(expert for expert, by_node in claims.items() if len(set(by_node.values())) > 1)
-        for expert in sorted(doubted):
-            read = partial(parts.read_experts, expert.layer, [expert.index])
-            (unit,) = await trio.to_thread.run_sync(read, abandon_on_cancel=True)
-            right = await trio.to_thread.run_sync(digest_of, unit)
-            for node in [node for node, digest in claims[expert].items() if digest != right]:
-                raise CheckpointError(
-                    f"the hub sends other weights than {node} has got: check $HF_ENDPOINT and the proxy of both, and "
-                    f"delete the download on {node} with `meshmoe rm {self._model.digest[:12]}`"
-                )
-        return {expert: next(iter(by_node.values())) for expert, by_node in claims.items()}
+    async def _insist[Result](self, read: Callable[[], Result]) -> Result:
+        """Get something from the hub that only this node downloads. While it cannot, another node may stand in."""
+        while True:
+            while self._problem is not None:
+                self._require_helper()
+                await trio.sleep(_LOOK_S)
+            try:
+                return await self._ask_hub(read)
+            except (DamagedFileError, CapacityError):
+                raise
+            except MeshmoeError as error:
+                self._give_up(error)
 
-    async def _digests_of(self, peer: NodeId, parts: HubParts, client: UnitClient) -> dict[ExpertId, bytes]:
-        out = io.BytesIO()
-        await client.fetch_to(peer, UnitName("manifest"), out, DIGEST_BYTES * (1 + self._model.experts))
-        content = out.getvalue()
-        digests = [content[at : at + DIGEST_BYTES] for at in range(0, len(content), DIGEST_BYTES)]
-        if digests[:1] != [parts.layout_digest] or len(content) != DIGEST_BYTES * (1 + self._model.experts):
-            raise CheckpointError(f"{peer} divides the model differently: run the same release on all nodes")
-        return {expert: one for expert, one in zip(self._sizes.experts, digests[1:], strict=True) if one != _UNKNOWN}
-
-    # -- any other proposal --------------------------------------------------------------------------------------------
+    # -- a model that has a manifest -----------------------------------------------------------------------------------
 
     async def complete(self, store: PartialStore) -> None:
         """Download this node's part of the experts that are on no disk, and wait until the others have theirs.
@@ -261,10 +303,12 @@ class Downloader:
             self._report(stored=self._bitmap(store.stored_experts()))
 
         self._describe(store)
-        await adopt_download(self._settings.state_dir, self._model.origin, store, report_stored)
+        await adopt_download(self._settings.state_dir, self._model, store, report_stored)
         await self._begin(store.stored_experts())
-        await self._download_missing(store.directory, put)
-        self._report(can_download=False)  # If a node fails now, no part of its experts must be left to this one.
+        async with self._watching_hub():
+            await self._download_missing(store.directory, put)
+        # If a node fails now, no part of its experts must be left to this one.
+        self._report(can_download=False, awaits_hub=False)
 
     # -- both ----------------------------------------------------------------------------------------------------------
 
@@ -286,13 +330,12 @@ class Downloader:
         self._stored = ExpertSet.of(stored)
         self._report(stored=self._bitmap(self._stored), can_download=True)
         while missing_experts(self._reports().values(), self._model) and not all(  # noqa: ASYNC110
-            one is not None and (one.ready or one.can_download is not None)
-            for one in self._machine.preparations().values()
+            one is not None and (one.ready or one.can_download is not None) for one in self._preparations().values()
         ):
             await trio.sleep(_LOOK_S)
 
     def _reports(self) -> dict[NodeId, Preparation]:
-        return {node: one for node, one in self._machine.preparations().items() if one is not None}
+        return {node: one for node, one in self._preparations().items() if one is not None}
 
     def _wanted(self) -> ExpertSet:
         """Return the experts that this node has yet to request, and update `total_bytes`."""
@@ -306,17 +349,18 @@ class Downloader:
         """Download batches until every expert is on some disk. ``place`` is as for `_open`."""
 
         async def work() -> None:
-            while missing_experts(self._reports().values(), self._model):
+            while True:
                 if wanted := self._wanted():
                     await self._download_batch(self._sizes.batch(wanted, BATCH_BYTES), place, put)
-                elif self._problem is not None and not any(one.can_download for one in self._reports().values()):
-                    raise self._problem
                 else:
                     await trio.sleep(_LOOK_S)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(_BATCHES_AT_ONCE):
+        async with open_service_nursery() as nursery:  # Its end abandons the requests whose experts others have got.
+            for _ in range(_BATCHES_AT_ONCE if missing_experts(self._reports().values(), self._model) else 0):
                 nursery.start_soon(work)
+            while missing_experts(self._reports().values(), self._model):
+                self._require_helper()
+                await trio.sleep(_LOOK_S)
         self._wanted()
 
     async def _download_batch(self, batch: ExpertSet, place: Path, put: _Put) -> None:
@@ -324,33 +368,86 @@ class Downloader:
         indices = [expert.index for expert in batch]
         self._running |= batch
         try:
-            parts = await self._open(place)
-            units = await trio.to_thread.run_sync(parts.read_experts, layer, indices, abandon_on_cancel=True)
-        except MeshmoeError as error:
-            self._give_up(error)
-        else:
+            try:
+                parts = await self._open(place)
+                units = await self._ask_hub(partial(parts.read_experts, layer, indices))
+            except MeshmoeError as error:
+                self._give_up(error)
+                return
             async with self._writing:
                 await trio.to_thread.run_sync(put, layer, dict(zip(indices, units, strict=True)))
-            self._stored |= batch
+                self._stored |= batch
             self._kept_bytes += self._sizes.bytes_of(batch)
             self._report(stored=self._bitmap(self._stored))
-        self._running -= batch
+        finally:
+            self._running -= batch
+
+    # -- the hub -------------------------------------------------------------------------------------------------------
 
     async def _open(self, place: Path) -> HubParts:
         """Look the model up at its first use. ``place`` receives its headers."""
+        model = self._model
         async with self._opening:
             if self._problem is not None:
                 raise self._problem
             if self._parts is None:
-                parts = await trio.to_thread.run_sync(open_parts, self._model.origin, place, abandon_on_cancel=True)
-                self._parts = parts
-                self._offset_bytes -= parts.received_bytes
-            if len(self._parts.weights.layout.experts()) != self._model.experts:
-                raise CheckpointError(f"{self._model.name} has other experts than {self._switch.by} reported")
+                self._parts = await self._ask_hub(
+                    partial(open_parts, model.origin, place, model.name, model.files.weights)
+                )
+                self._offset_bytes -= self._parts.received_bytes
+            if len(self._parts.weights.layout.experts()) != model.experts:
+                raise CheckpointError(f"{model.name} has other experts than {self._switch.by} reported")
             return self._parts
+
+    async def _ask_hub[Result](self, read: Callable[[], Result]) -> Result:
+        self._open_requests += 1
+        try:
+            return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
+        finally:
+            self._open_requests -= 1
+
+    @asynccontextmanager
+    async def _watching_hub(self) -> AsyncIterator[None]:
+        async with open_service_nursery() as nursery:
+            nursery.start_soon(self._watch_hub)
+            yield
+
+    async def _watch_hub(self) -> None:
+        """Report whether this node waits for the hub, and whether the others should do its part, until cancelled."""
+        received_bytes = 0
+        received_s = trio.current_time()
+        while True:
+            await trio.sleep(_LOOK_S)
+            now_s = trio.current_time()
+            before_bytes = received_bytes
+            received_bytes = 0 if self._parts is None else self._parts.received_bytes
+            if received_bytes != before_bytes or not self._open_requests:
+                received_s = now_s
+            if now_s >= self._retry_s:
+                self._problem = None
+                self._retry_s = math.inf
+            is_able = self._problem is None and now_s <= received_s + STALL_S
+            own = self._reports().get(self._settings.node)
+            has_begun = len(self._starts) > 1  # Until then, `Preparation.stored` is not complete.
+            can_download = None if is_able and not has_begun else is_able
+            if own is not None and (own.can_download, own.awaits_hub) != (can_download, bool(self._open_requests)):
+                self._report(can_download=can_download, awaits_hub=bool(self._open_requests))
 
     def _give_up(self, error: MeshmoeError) -> None:
         if self._problem is None:
-            logger.warning("this node leaves the download to the others: %s", error)
+            logger.warning("this node leaves the download to the others for now: %s", error)
+            has_advanced = self._kept_bytes > self._failed_at_bytes
+            self._failed_at_bytes = self._kept_bytes
+            self._failures = 1 if has_advanced else self._failures + 1
+            self._retry_s = trio.current_time() + RETRY_S if self._failures < _FAILURES_MAX else math.inf
         self._problem = error
         self._report(can_download=False)
+
+    def _require_helper(self) -> None:
+        """Raise this node's error, if it has one, unless another node may yet get the weights from the hub."""
+        others = [one for node, one in self._preparations().items() if node != self._settings.node]
+        may_help = (
+            one is None or one.awaits_hub or (one.can_download is not False and not one.ready) for one in others
+        )
+        if self._problem is not None and not any(may_help):
+            raise self._problem

@@ -82,7 +82,7 @@ class Host(Protocol):
 
 
 @dataclass
-class _Assignment:
+class Assignment:
     """The switch that the machine wants this node to prepare for, if any. The next assignment replaces it as a whole.
 
     ``scope`` ends the preparation, and ``fetch`` gives it its share of the experts.
@@ -110,7 +110,7 @@ class SwitchDriver:
         self.files = ModelFiles(settings, lambda: self.ledger, lambda: self._host.source)
         self.machine = SwitchMachine(DEFAULT, settings.node, self.files.stored_ledger)
         self.offer: Callable[[], MemoryOffer | None] = lambda: None
-        self._assignment = _Assignment(None)
+        self._assignment = Assignment(None)
         self._events: deque[SwitchEvent] = deque()
         self._timer = trio.CancelScope()
         self._logged = self.ledger.latest
@@ -176,7 +176,7 @@ class SwitchDriver:
 
     def _prepare_for(self, switch: Switch | None) -> None:
         self._assignment.scope.cancel()
-        self._assignment = _Assignment(switch)
+        self._assignment = Assignment(switch)
 
     def _note(self, ledger: Ledger) -> None:
         """Log a switch's new stage, and learn the names of the mesh's models."""
@@ -303,8 +303,6 @@ def story_of(switch: Switch, stage: str) -> str:
     old = switch.previous.name
     if switch.model == NO_MODEL:
         return f"the mesh no longer shares {old}"
-    if switch.is_download and not switch.failure:
-        return f"{switch.by} asks to share {new}: each node downloads its part"
     if switch.previous == NO_MODEL and stage != "held":
         return f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{stage} {new} on all nodes"
     return {

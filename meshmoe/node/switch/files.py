@@ -103,9 +103,6 @@ class ModelFiles:
 
     def learn(self, switch: Switch) -> None:
         """Learn the names of the models of a switch that has reached a new stage."""
-        is_own = switch.by == self._settings.node and not switch.is_download
-        if is_own and switch.model.origin and self._history.of_digest(switch.model.digest) is None:
-            self.add(switch.model)  # If the switch fails, its download is not repeated.
         if self._ledger().decided is not switch:
             return
         if not switch.is_turn:

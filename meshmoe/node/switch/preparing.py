@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-__lazy_modules__ = ["meshmoe.library.hub.parts"]
+__lazy_modules__ = ["meshmoe.library.hub.parts", "meshmoe.library.hub.resuming"]
 
 import gc
 import logging
+import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -23,6 +24,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.hub.parts import HubParts, looked_up
+from meshmoe.library.hub.resuming import DamagedFileError
 from meshmoe.library.hub.staging import download_digest, staging_store
 from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
@@ -33,9 +35,11 @@ from meshmoe.memory.division import holdable_bytes
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
 from meshmoe.mesh.gossip.values import pack_bitmap, unpack_bitmap
-from meshmoe.mesh.switching.machine import Downloaded, Failed, Prepared, SwitchEvent, SwitchMachine
+from meshmoe.mesh.switching.download import Downloaded, DownloadMachine
+from meshmoe.mesh.switching.machine import Failed, Prepared, SwitchMachine
 from meshmoe.mesh.switching.records import (
     NAME_CHARS_MAX,
+    NO_MODEL,
     REVISION_CHARS_MAX,
     TEXT_CHARS_MAX,
     ModelRef,
@@ -43,6 +47,7 @@ from meshmoe.mesh.switching.records import (
     Preparation,
     Switch,
 )
+from meshmoe.mesh.switching.shares import missing_experts
 from meshmoe.model.files.names import stem_of
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
@@ -53,6 +58,7 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import from_any_peer
 from meshmoe.node.switch.downloading import Downloader, disk_space_for
+from meshmoe.sharing.drivers.custody.hub import hub_access_for
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.fetching import fetch_model
 from meshmoe.sharing.weights.unit_server import UnitServer
@@ -97,6 +103,7 @@ def describe(source: ModelSource, loaded: LoadedModel | None = None, needs: Mode
         hub_name=ref.hub_name or source.hub_name[:NAME_CHARS_MAX],
         manifest_bytes=len(source.manifest.encode()),
         encoder_digest=source.announced_encoder_digest,
+        files=source.files,
     )
 
 
@@ -112,10 +119,11 @@ def describe_on_hub(settings: NodeSettings, name: str) -> ModelRef:
             raise CheckpointError(f"{name}: {problem}: download it with `meshmoe pull NAME`, and correct that")
         needs = needs_of(weights, settings.weights, settings.dtype)
         own_name = stem_of(listed.files[0].local) if listed.is_gguf else place_for(name).name
-        ref = _describe(weights, needs, download_digest(listed.origin), own_name, listed.origin)
+        ref = _describe(weights, needs, NO_MODEL.digest, own_name, listed.origin)
     if not ref.origin:
         raise CheckpointError(f"the name {name} is too long for a mesh: download it with `meshmoe pull NAME` first")
-    return msgspec.structs.replace(ref, other_file_bytes=listed.size_bytes - ref.expert_file_bytes)
+    ref = msgspec.structs.replace(ref, other_file_bytes=listed.size_bytes - ref.expert_file_bytes, files=listed.digests)
+    return msgspec.structs.replace(ref, digest=download_digest(ref))
 
 
 def _describe(weights: WeightSource, needs: ModelNeeds, digest: str, name: str, origin: str) -> ModelRef:
@@ -172,6 +180,9 @@ def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
     """Return the event that ends a switch because of an error on a node."""
     what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}".rstrip(": ")
     outcome = Outcome.NO_CAPACITY if isinstance(error, CapacityError) else Outcome.FAILED
+    if isinstance(error, DamagedFileError):  # Any node may have got the wrong bytes.
+        reason = f"{error.file} arrived damaged and was deleted: the same command fetches it again"
+        return Failed(switch.id, reason, outcome, error.file)
     return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode(), outcome)
 
 
@@ -200,9 +211,9 @@ class Preparer:
         network: Network,
         server: UnitServer,
         switch: Switch,
-        machine: SwitchMachine,
-        feed: Callable[[SwitchEvent], None],
-        until_turn_may_end: Callable[[], Awaitable[None]],
+        machine: SwitchMachine | DownloadMachine,
+        feed: Callable[[Prepared | Failed], None],
+        until_turn_may_end: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
         """Create the preparer for the proposal ``switch``. ``feed`` delivers progress and failure to the machine.
 
@@ -238,28 +249,15 @@ class Preparer:
             in_service: Whether the proposed model is the current one, whose store only custody may write to.
         """
         store = await trio.to_thread.run_sync(store_for, self._settings.state_dir, self._switch.model.digest)
-        staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, self._switch.model.origin)
-        is_new = not self._switch.is_download and not await trio.to_thread.run_sync(_any_exists, store, staging)
+        staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, self._switch.model)
+        is_new = not await trio.to_thread.run_sync(_any_exists, store, staging)
         try:
-            offer = offer or idle_offer(self._settings)
-            capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
-            if not (in_service or self._switch.forced or self._switch.is_turn):
-                self._require_context(offer)
-            disk_bytes = None
-            if self._switch.model.origin and not (in_service or (candidate and candidate.source.store is None)):
-                disk_bytes = await trio.to_thread.run_sync(disk_space_for, self._switch.model, self._settings.state_dir)
-            has = self._has(candidate)
-            if self._switch.is_download:
-                has = {"has_trunk": self._switch.by == self._settings.node}
-            self._report(capacity_bytes=capacity_bytes, disk_bytes=disk_bytes, **has)
+            has_files = candidate is not None and candidate.source.store is None
+            space = await self._space(offer, needs_disk=not (in_service or has_files), in_service=in_service)
+            self._report(**space, **self._has(candidate))
             await self._may_fetch.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_progress)
-                if self._switch.is_download:
-                    with self._downloading() as downloader:
-                        model = await downloader.download(self._client, self._server)
-                    self._feed(Downloaded(self._switch.id, model))
-                    await trio.sleep_forever()
                 candidate = await self._prepare(candidate, in_service=in_service)
                 nursery.cancel_scope.cancel()
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
@@ -271,6 +269,50 @@ class Preparer:
         finally:
             self._server.withdraw(self._switch.model.digest)
 
+    async def download(
+        self, offer: MemoryOffer | None, machine: DownloadMachine, finish: Callable[[Downloaded], None]
+    ) -> None:
+        """Do this node's part of a download, until it has ended. ``offer`` is as for `run`."""
+        switch = self._switch
+        with self._downloading() as downloader:
+            try:
+                self._report(**await self._space(offer, needs_disk=True), has_trunk=True)
+                await self._may_fetch.wait()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._report_progress)
+                    model = await downloader.download(self._network, self._server)
+                    nursery.cancel_scope.cancel()
+                finish(Downloaded(switch.id, model))
+            except* Exception as group:
+                self._feed(failure(switch, self._settings.node, cause(group)))
+            finally:
+                if (ended := machine.latest) is not None and ended.id == switch.id and ended.damaged_file:
+                    with trio.CancelScope(shield=True), suppress(MeshmoeError, OSError):
+                        await downloader.discard(ended.damaged_file)
+
+    async def _space(
+        self, offer: MemoryOffer | None, *, needs_disk: bool, in_service: bool = False
+    ) -> dict[str, object]:
+        """Return the fields of the report that say how much of the model this node can take. Raises `CapacityError`."""
+        model = self._switch.model
+        offer = offer or idle_offer(self._settings)
+        capacity_bytes = _capacity(model, offer, self._network.peers)
+        if not (in_service or self._switch.forced or self._switch.is_turn):
+            self._require_context(offer)
+        disk_bytes = None
+        if model.origin and needs_disk:
+            disk_bytes = await trio.to_thread.run_sync(disk_space_for, model, self._settings.state_dir)
+        return {"capacity_bytes": capacity_bytes, "disk_bytes": disk_bytes}
+
+    def _has_lost_experts(self) -> bool:
+        """Return whether to download experts for a turn. Absent members get as long as for the loaded model."""
+        model = self._switch.model
+        hub = hub_access_for(model)
+        if hub is None or not missing_experts(filter(None, self._machine.preparations().values()), model):
+            return False
+        absent = self._network.peers.roster.absent(self._network.gossip.view.nodes)
+        return all(hub.has_waited_for(record, time.time()) for record in absent)
+
     def _require_context(self, offer: MemoryOffer) -> None:
         """Refuse a model that cannot have ``--context``, unless a peer's memory is not known yet."""
         loads = (view.load for view in self._network.peers.serving().values())
@@ -281,7 +323,7 @@ class Preparer:
     async def _prepare(self, candidate: Candidate | None, *, in_service: bool) -> Candidate:
         model = self._switch.model
         if candidate is None:
-            staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model.origin)
+            staging = await trio.to_thread.run_sync(staging_store, self._settings.state_dir, model)
             share_bytes = len(self._share) * (model.expert_file_bytes or model.expert_bytes_total) // model.experts
             downloaded_bytes = await trio.to_thread.run_sync(directory_bytes, staging)
             self._report(total_bytes=model.trunk_bytes + max(0, share_bytes - downloaded_bytes))
@@ -289,6 +331,9 @@ class Preparer:
             self._done_bytes = candidate.source.source.trunk_bytes
             self._report(**self._has(candidate))
         if self._switch.is_turn:
+            if candidate.source.store is not None and not in_service and self._has_lost_experts():
+                with self._downloading() as downloader:
+                    await downloader.complete(candidate.source.store)
             await self._until_turn_may_end()
             return candidate
         if candidate.arithmetic is None and not in_service:
@@ -323,7 +368,9 @@ class Preparer:
     @contextmanager
     def _downloading(self) -> Iterator[Downloader]:
         """Yield a downloader, whose bytes count as progress."""
-        with closing(Downloader(self._settings, self._switch, self._machine, self._report)) as self._downloader:
+        with closing(
+            Downloader(self._settings, self._switch, self._machine.preparations, self._report)
+        ) as self._downloader:
             yield self._downloader
         self._done_bytes += self._downloader.done_bytes
         self._downloader = None

@@ -20,6 +20,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival, LastRun
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.switch.commands import SwitchCommands
+from meshmoe.node.switch.download_driver import DownloadDriver
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import TableDriver
@@ -59,6 +60,7 @@ class SharedDriver:
     Attributes:
         table: The node's models.
         switcher: Takes part in switching the mesh's model.
+        downloads: Takes part in downloading a model that no node has.
         commands: Asks for such switches.
         arrival: Chooses the current model, and finds the mesh.
         network: The node's connections; None until it listens.
@@ -76,7 +78,8 @@ class SharedDriver:
         self.table = TableDriver.of(settings)
         self.table.mesh = self
         self.switcher = SwitchDriver(settings, self)
-        self.commands = SwitchCommands(settings, self.switcher, self)
+        self.downloads = DownloadDriver(settings, self.switcher, self)
+        self.commands = SwitchCommands(settings, self.switcher, self.downloads, self)
         self.arrival = Arrival(settings, self.switcher, last_run)
         self.network: Network | None = None
         self.source: ModelSource | None = None
@@ -234,6 +237,7 @@ class SharedDriver:
         self.switcher.publish()
         while True:
             version = network.gossip.view.version
+            self.downloads.follow(network)
             self.switcher.follow(network)
             self.update()
             if version == network.gossip.view.version:

@@ -48,7 +48,7 @@ def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
         what = "each node downloads its part" if switch.is_download else "copying it to the other nodes"
         return f"{what} ({switch.progress})" if amounts else what
     if switch.is_download:
-        return "collecting the digests of its parts" if switch.done_bytes else "dividing the download"
+        return f"verifying the download{amount}" if switch.done_bytes else "dividing the download"
     if switch.stage == "preparing":
         return f"preparing on {in_words(switch.waiting_for)}" if switch.waiting_for else "checking that it is complete"
     if switch.stage == "draining" and switch.waiting_for:

@@ -157,6 +157,9 @@ def handler_of(hub: Hub) -> type[BaseHTTPRequestHandler]:
                 info = {"id": hub.name, "sha": COMMIT, "siblings": siblings, "private": hub.private, "gated": hub.gated}
                 self._send(200, json.dumps(info).encode(), body)
                 return
+            if path.startswith(f"/api/models/{hub.name}/revision/"):
+                self._send(404, b"{}", body, {"X-Error-Code": "RevisionNotFound"})
+                return
             file = hub.directory / (path.partition(f"/resolve/{COMMIT}/")[2] or path.rsplit("/", 1)[-1])
             if path.startswith("/signed/"):
                 _, _, number, left = path.split("/")[:4]

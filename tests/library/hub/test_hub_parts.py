@@ -7,27 +7,33 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 import trio
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.hub import client as client_module
+from meshmoe.library.hub import verifying
 from meshmoe.library.hub.assembling import assemble_store
 from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.hub.download import fetch
 from meshmoe.library.hub.lookup import look_up
 from meshmoe.library.hub.parts import open_parts
-from meshmoe.library.hub.staging import Staging, create_staging, staging_store
+from meshmoe.library.hub.resuming import DamagedFileError
+from meshmoe.library.hub.staging import Staging, create_staging, download_digest, staging_store
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import remove_model
+from meshmoe.mesh.switching.records import FileDigests, ModelRef
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import find_mtp
 from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.store.unit_names import UnitName, digest_of
 from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.state.paths import store_for
 from tests.encoders.vision.mmproj_support import MMPROJ, SMOLVLM
@@ -42,6 +48,7 @@ from tests.vision_models import seeing
 FIXTURES = Path(__file__).parents[2] / "model" / "gguf_fixtures"
 ORIGIN = f"{REPO}@{COMMIT}"
 LAYOUT = bytes(20)
+REF = ModelRef("0" * 40, REPO, REPO, 0, None, 1, 1, 1, 1, revision=COMMIT, files=FileDigests(b"weights"))
 
 
 @pytest.fixture(scope="module")
@@ -57,12 +64,25 @@ def hub(repository: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     with open_hub(repository) as made:
         in_this_process(made, monkeypatch)
         monkeypatch.setattr(client_module, "PAUSE_S", 0.001)
+        monkeypatch.setattr(verifying, "WINDOW_BYTES", 50_000)
         yield made
+
+
+def verify(parts, heads: Checkpoint, staging: Staging) -> None:
+    def read(expert: ExpertId, number: int) -> memoryview:
+        piece = heads.layers[expert.layer].pieces[number]
+        return staging.read_expert(expert, piece.offset_bytes, piece.spec.size_bytes)
+
+    checks = verifying.file_checks(parts.listed, heads)
+    assert len(checks) == len(parts.listed.weight_files)
+    for check in checks:
+        for window in check.windows():
+            check.add(window, {piece: read(*piece) for piece in window.pieces}, staging)
 
 
 def in_parts(state: Path, origin: str = ORIGIN) -> PartialStore:
     """Do what a mesh does, with ranges that end within tensors and with experts that are not neighbors."""
-    place = staging_store(state, origin)
+    place = staging_store(state, REF)
     with closing(open_parts(origin, place)) as parts:
         staging = Staging(place, parts.layout_digest)
         while staging.trunk_bytes < parts.weights.trunk_bytes:
@@ -71,7 +91,8 @@ def in_parts(state: Path, origin: str = ORIGIN) -> PartialStore:
             for indices in filter(None, (range(0, layer.n_experts, 2), range(1, layer.n_experts, 2))):
                 units = parts.read_experts(layer.ordinal, indices)
                 staging.put_experts(layer.ordinal, dict(zip(indices, units, strict=True)))
-        with closing(parts.fetch_other_weights()) as heads:
+        with closing(parts.fetch_other_weights(staging.directory)) as heads:
+            verify(parts, heads, staging)
             manifest, _ = assemble_store(heads, staging, staging.digests, state, "name")
     store = PartialStore.open(store_for(state, manifest.model_digest))
     while staging.move_batch(store):
@@ -92,6 +113,47 @@ def publish(hub: Hub, directory: Path, *files: Path) -> None:
 def test_safetensors_in_shards(hub: Hub, tmp_path: Path) -> None:
     assert in_parts(tmp_path).manifest == Checkpoint.open(hub.directory).manifest()
     assert hub.sent_bytes < 1.1 * sum(path.stat().st_size for path in hub.directory.iterdir())
+
+
+@pytest.mark.parametrize("family", slow_except(["moe", "dense", "gguf"], "moe"))
+@settings(max_examples=5, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.floats(0, 1), st.floats(0, 1))
+def test_any_wrong_byte_is_found_before_there_is_a_store(hub, tmp_path_factory, tiny, family, which, where) -> None:
+    state = tmp_path_factory.mktemp("state")
+    if family == "dense":
+        hub.directory = tiny("llama")
+    elif family == "gguf":
+        publish(hub, state / "hub", FIXTURES / "gpt-oss-MXFP4.gguf")
+    files = sorted(path for path in hub.directory.iterdir() if path.suffix in (".safetensors", ".gguf"))
+    file = files[round(which * (len(files) - 1))]
+    hub.spoiled = file.name, round(where * (file.stat().st_size - 1))
+    with pytest.raises(DamagedFileError if where > 0.1 else CheckpointError):
+        in_parts(state)
+    assert not list(state.rglob("manifest.msgpack"))
+
+
+@pytest.mark.parametrize("change", ["another preset", "other weights", "deleted"])
+def test_lost_experts_return_after_ollamas_tag_has_moved_on(tmp_path, monkeypatch, change) -> None:
+    with open_registry() as registry:
+        monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", registry.url)
+        registry.publish("tiny:1b", model=LLAMA, template=TEMPLATE)
+        listed = look_up("ollama.com/tiny:1b", None, tmp_path)
+        store = in_parts(tmp_path, listed.origin)
+        registry.publish("tiny:1b", model=LLAMA + bytes(32 * (change == "other weights")), template=TEMPLATE + b"!")
+        if change == "deleted":
+            registry.manifests.clear()
+        with closing(HubUnits(listed.origin, store, "ollama.com/tiny:1b", listed.digests.weights)) as units:
+            assert trio.run(units.read_experts, 0, [0]) == [store.read_expert_unit(ExpertId(0, 0))]
+
+
+def test_lost_experts_return_after_their_commit_has_been_squashed(hub: Hub, tmp_path: Path) -> None:
+    whole = Checkpoint.open(hub.directory)
+    store = PartialStore(tmp_path / "store", whole.manifest())
+    weights_digest = look_up(REPO, None, tmp_path).digests.weights
+    with closing(HubUnits(f"{REPO}@{'f' * 40}", store, REPO, weights_digest)) as units:
+        assert trio.run(units.read_experts, 1, [0]) == [whole.read_expert_unit(ExpertId(1, 0))]
+    with pytest.raises(CheckpointError, match="no longer has the weights"):
+        HubUnits(f"{REPO}@{'f' * 40}", store, REPO, b"others")
 
 
 @pytest.mark.slow
@@ -216,20 +278,41 @@ def test_only_durable_and_intact_downloads_of_the_same_layout_are_resumed(tmp_pa
         trunk.write(bytes(9))  # as after a power cut
     damaged = directory / "experts-1-0-1"
     damaged.write_bytes(b"\1" + damaged.read_bytes()[1:])
+    staging.put_experts(2, {0: memoryview(b"ten")})
+    rotten = directory / "experts-2-0-1"
+    rotten.write_bytes(rotten.read_bytes()[:-1] + b"?")
     resumed = Staging(tmp_path, LAYOUT)
+    assert list(resumed.resume()) == [6]
     assert resumed.digests == {expert: staging.digests[expert] for expert in (ExpertId(0, 1), ExpertId(0, 5))}
     resumed.append_to_trunk(memoryview(b" ends"))
     assert (directory / "trunk").read_bytes() == b"trunk ends"
     other = Staging(tmp_path, b"\1" * 20)
-    assert (other.digests, other.trunk_bytes) == ({}, 0)
+    assert (list(other.resume()), other.trunk_bytes) == ([], 0)
+
+
+def test_a_part_that_an_earlier_release_has_filed_under_its_commit_is_resumed(tmp_path: Path) -> None:
+    earlier = store_for(tmp_path, digest_of(ORIGIN.encode()).hex())
+    Staging(earlier, LAYOUT).put_experts(0, {0: memoryview(b"one")})
+    (earlier / "name").write_text("tiny-moe")
+    (earlier / ".origin").write_text(ORIGIN)
+    place = create_staging(tmp_path, REF)
+    assert list(Staging(place, LAYOUT).resume()) == [3]
+    assert list(place.parent.iterdir()) == [place]
+
+
+def test_parts_belong_to_weights_and_not_to_a_commit(tmp_path: Path) -> None:
+    place = create_staging(tmp_path, REF)
+    assert create_staging(tmp_path, msgspec.structs.replace(REF, revision="f" * 40)) == place
+    retrained = msgspec.structs.replace(REF, files=FileDigests(b"others"))
+    create_staging(tmp_path, retrained)
+    assert [store.name for store in place.parent.iterdir()] == [download_digest(retrained)]
 
 
 def test_an_unfinished_part_is_listed_and_can_be_deleted(tmp_path: Path) -> None:
-    place = staging_store(tmp_path, ORIGIN)
-    create_staging(place, ORIGIN, "tiny-moe")
+    place = create_staging(tmp_path, REF)
     Staging(place, LAYOUT).put_experts(0, {0: memoryview(bytes(5000))})
     (copy,) = [copy for copy in list_copies(tmp_path) if copy.state == tmp_path]
-    assert (copy.name, copy.is_complete) == ("tiny-moe", False)
+    assert (copy.name, copy.is_complete) == (REPO, False)
     (removed,) = remove_model(REPO, tmp_path)
     assert removed.size_bytes > 5000
     assert not place.exists()

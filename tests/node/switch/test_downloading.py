@@ -203,7 +203,7 @@ def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model
     assert hub.sent_bytes < 1.35 * model.stat().st_size
 
 
-def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypatch) -> None:
+def test_other_weights_from_one_nodes_hub_are_refused_and_deleted(tmp_path, model, hub, monkeypatch) -> None:
     read = HubParts.read_experts
 
     def read_from_other_hub(parts: HubParts, layer: int, indices) -> list[memoryview]:
@@ -214,9 +214,75 @@ def test_a_node_that_gets_other_weights_is_named(tmp_path, model, hub, monkeypat
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
-            a, _ = await start(mesh, "ab", 0.6)
-            with pytest.raises(MeshmoeError, match="the hub sends other weights than b has got"):
+            a, b = await start(mesh, "ab", 0.6)
+            with pytest.raises(MeshmoeError, match=r"Tiny-Q4_0\.gguf arrived damaged and was deleted"):
                 await a.shared.commands.use(REPO)
+            await until(lambda: not list(tmp_path.glob("?/models/*/.hub-*/experts-*")))
+            assert not list(tmp_path.glob("?/models/*/manifest.msgpack"))
+            monkeypatch.setattr(HubParts, "read_experts", read)
+            await a.shared.commands.use(REPO)
+            await all_serve([a, b], model)
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize(("silent", "method"), [("b", "read_experts"), ("a", "read_experts"), ("a", "read_trunk")])
+def test_another_node_takes_over_from_one_whose_hub_is_silent(
+    tmp_path, model, hub, monkeypatch, silent, method
+) -> None:
+    read = getattr(HubParts, method)
+
+    def read_unless_silent(parts: HubParts, *arguments):
+        if (tmp_path / silent) in parts._work.parents:
+            hub.released.wait(READY_TIMEOUT_S)
+        return read(parts, *arguments)
+
+    monkeypatch.setattr(HubParts, method, read_unless_silent)
+    monkeypatch.setattr(downloading, "STALL_S", 2.0)
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            nodes = await start(mesh, "ab", 0.6)
+            await nodes[0].shared.commands.use(REPO)
+            await all_serve(nodes, model)
+
+    trio.run(main)
+
+
+def test_shared_models_take_turns_during_a_download(tmp_path, model, hub, monkeypatch, tiny) -> None:
+    read = HubParts.read_experts
+    monkeypatch.setattr(HubParts, "read_experts", lambda *arguments: hub.released.wait() and read(*arguments))
+
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, b = await start(mesh, "ab", 0.6)
+            names = [(await a.shared.commands.use(tiny(family)))[0] for family in ("qwen3_moe", "mixtral")]
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(a.shared.commands.use, REPO)
+                await until(lambda: b.shared.downloads.machine.pending)
+                for name in names:
+                    async with b.models.use(await b.models.select(name)) as served:
+                        assert served.name == name
+                    assert b.shared.commands.status().is_download
+                hub.released.set()
+            await all_serve([a, b], model)
+
+    trio.run(main)
+
+
+def test_a_waiting_model_downloads_what_a_lost_node_had(tmp_path, model, hub, monkeypatch, tiny) -> None:
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a, b, c = await start(mesh, "abc", 0.55)
+            name, _ = await b.shared.commands.use(REPO)
+            await b.shared.commands.use(tiny())
+            await mesh.remove(a)
+            await until(lambda: len(b.switcher.machine.peers) == len(c.switcher.machine.peers) == 1)
+            monkeypatch.setattr(availability, "CRASH_WAIT_S", 0.0)
+            sent_bytes = hub.sent_bytes
+            async with b.models.use(await b.models.select(name), None):
+                await all_serve([b, c], model)
+            assert hub.sent_bytes > sent_bytes
 
     trio.run(main)
 
@@ -243,7 +309,7 @@ def test_any_node_can_cancel_a_download(tmp_path, model, hub) -> None:
     hub.pause_s = 0.3
 
     async def cancel(node: Node) -> None:
-        await until(lambda: node.switcher.ledger.preparing)
+        await until(lambda: node.shared.commands.is_preparing)
         assert node.shared.commands.cancel_download("org/other") == ""
         assert node.shared.commands.cancel_download(REPO) == NAME
 

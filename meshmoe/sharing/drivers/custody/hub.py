@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import closing
+from functools import partial
 
 import trio
 
@@ -12,6 +13,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.library.hub_cache import is_offline
 from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.availability import HubAccess
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.network import Network
 from meshmoe.network.transfers.hub_units import HubUnits
 from meshmoe.sharing.drivers.custody.driver import CustodyDriver
@@ -27,7 +29,7 @@ _RETRY_S_MAX = 3600.0
 """The first and the longest pause after the hub has failed."""
 
 
-def hub_access_for(source: ModelSource) -> HubAccess | None:
+def hub_access_for(source: ModelSource | ModelRef) -> HubAccess | None:
     """Return whether and since when this node could download a model's experts."""
     return HubAccess(_STARTED_S) if source.origin and not is_offline() else None
 
@@ -65,7 +67,8 @@ class HubFallback:
         assert source.store is not None
         logger.info("downloading the weights that no running node has from %s", source.origin)
         try:
-            hub = await trio.to_thread.run_sync(HubUnits, source.origin, source.store, abandon_on_cancel=True)
+            opening = partial(HubUnits, source.origin, source.store, source.name, source.files.weights)
+            hub = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
         except MeshmoeError as error:
             return str(error)
         with closing(hub):
