@@ -83,7 +83,7 @@ from meshmoe.library.history import absolute_path, log_following, log_using_peer
 from meshmoe.library.lm_studio import lm_studio_dirs
 from meshmoe.library.places import list_copies, own_models_dir
 from meshmoe.model.files.ollama import ollama_dirs
-from meshmoe.network.addresses import LOOPBACK, everywhere, is_here_only
+from meshmoe.network.addresses import LOOPBACK, everywhere, is_here_only, loopback_warning
 from meshmoe.network.returning import is_returning, knows_members
 from meshmoe.node.new_mesh import set_mesh_aside
 from meshmoe.planning.topology import emulated_links
@@ -250,6 +250,8 @@ def join(  # noqa: D103 - the help text stands above
     if (name is not None or chosen_state is not None) and not (new_mesh or peers):
         warnings += leaving_warnings(state, socket_path)
     is_private = listen is None and not discovery and _stays_private(settings)
+    if listen is not None and (warning := loopback_warning(settings.listen[0])):
+        warnings.append(warning)
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
     if is_private:

@@ -64,7 +64,7 @@ def _needed_digests(state: Path) -> set[str]:
     if is_alone and not ledger.preparing and not ledger.loading and not is_running(state):
         return set()
     if ledger.decided is not None:
-        return ledger.needed()
+        return ledger.needed() | {model.digest for model in ledger.waiting_models}
     with suppress(OSError, CheckpointError):
         return ledger.needed() | {decode_state((state / CUSTODY_FILE).read_bytes()).model_digest}
     # A node has no custody file before its first claim, but its peers count on its files from the start.

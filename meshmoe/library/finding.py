@@ -26,7 +26,7 @@ def former_names(models: Iterable[KnownModel]) -> list[Copy]:
     return [
         Copy("former", name, aliases=(known.path,), digest=known.ref.digest)
         for known in models
-        for name in filter(None, (known.ref.name, known.ref.hub_name))
+        for name in known.ref.names
     ]
 
 
@@ -63,7 +63,7 @@ def candidates_for(known: KnownModel, copies: Sequence[Copy]) -> list[Path]:
     """Return `paths_of` a model, and then other copies with its names. Only their digests show which are the same."""
     found = paths_of(known, copies)
     public = [copy for copy in copies if copy.place in ("fetched", "hub cache", "ollama", "lm studio")]
-    found += filter(None, (_path_of(name, public) for name in (known.ref.hub_name, known.ref.name)))
+    found += filter(None, (_path_of(name, public) for name in reversed(known.ref.names)))
     return list(dict.fromkeys(found))
 
 
@@ -117,7 +117,7 @@ def choose_model(flags: Flags, history: ModelHistory, copies: Sequence[Copy], *,
     """
     text = "" if flags.is_on_disk else flags.model
     at_path = history.at(flags.path)
-    called = [one for one in history.models if one in at_path or resolve(text, former_names([one]), Match.FULL)]
+    called = [one for one in history.models if one in at_path or resolve(text, former_names([one]), Match.NO_OWNER)]
     if not called:
         return Start(flags.model)
     is_moved = not flags.is_on_disk and Path(called[-1].path) == flags.path

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import at_home, gguf_files, model_path
 from meshmoe.mesh.switching.records import Ledger, ModelRef
 from meshmoe.model.files.local import is_unfinished
 
@@ -148,10 +149,9 @@ def _with_outcomes(stored: object) -> object:
     return stored
 
 
-def write_history(state_dir: Path, history: ModelHistory) -> None:
-    """Replace a state directory's history durably.
-
-    Raises:
-        MeshmoeError: The file cannot be written.
-    """
-    write_whole(state_dir / HISTORY_FILE, msgspec.msgpack.encode(history))
+def encode_history(history: ModelHistory) -> bytes:
+    """Return the file's content. Raises `CheckpointError` if a path is not text."""
+    try:
+        return msgspec.msgpack.encode(history)
+    except UnicodeError as error:
+        raise CheckpointError(f"the path of a model is not UTF-8 text ({error}): rename it") from None

@@ -15,6 +15,7 @@ import msgspec
 
 from meshmoe.core.files import PACKED
 from meshmoe.core.ids import in_words
+from meshmoe.core.system import system
 from meshmoe.library.finding import DIGEST_CHARS
 from meshmoe.library.matching import Copy, exact_form, of_repository
 from meshmoe.library.pinning import pin_name, pin_roots
@@ -84,6 +85,11 @@ class ModelRow(msgspec.Struct):
         return self.shared is not None or bool(self.copies)
 
     @property
+    def resume_command(self) -> str:
+        """The command that resumes its download, which is the mesh's if this machine has only a part of it."""
+        return f"meshmoe {'model use' if self.place == 'peers' else 'pull'} {system.shell_word(self.name)}"
+
+    @property
     def names(self) -> list[str]:
         """All its names in full."""
         return [self.name, self.full_name, *(self.shared.aliases if self.shared is not None else ())]
@@ -116,6 +122,11 @@ def list_models(
                 row.needs.append(peer.node)
     for name in downloading:
         table.row(Copy("fetched", str(name_to_pull(name) or name), short_name=name)).state = "downloading"
+    if status is not None and (switch := status.switch) and switch.is_download and switch.stage == "preparing":
+        row = table.row(Copy("peers", switch.model))
+        row.place = row.place or "peers"
+        row.state = row.state if row.is_offered else "downloading"
+        row.is_interrupted = False
     for row in table.rows:
         row.place = row.place or (f"on {in_words(row.nodes or row.needs)}" if row.nodes or row.needs else "fetched")
     return sorted(table.rows, key=lambda row: row.place == "bundled")

@@ -171,6 +171,7 @@ def _forms(copy: Copy) -> Iterator[tuple[Match, str]]:
         return
     yield from ((Match.ALIAS, _normalized(alias)) for alias in copy.aliases)
     yield Match.NO_OWNER, whole.partition("/")[2]
+    yield Match.NO_OWNER, whole.partition("/")[2].replace(":", "-")  # the name of a download's directory
     if "@" not in whole:
         repository = whole.partition(":")[0]
         short = repository.split("/", 1)[-1]

@@ -24,7 +24,7 @@ import msgspec
 
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
-from meshmoe.core.files import at_home
+from meshmoe.core.files import at_home, model_path
 from meshmoe.core.system import system
 from meshmoe.library import hub_cache
 from meshmoe.library.created import read_created
@@ -34,7 +34,7 @@ from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
 from meshmoe.library.matching import NAME_CHARS_MAX, Copy, Match, Place, loosest_for_command, of_repository, resolve
 from meshmoe.library.pinning import download_roots, locate, pin_roots
-from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
+from meshmoe.library.recommended import full_name, name_to_pull, recommended_as, recommended_model
 from meshmoe.mesh.switching.records import FileDigests
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
@@ -44,6 +44,7 @@ from meshmoe.model.files.names import (
     is_optional,
     listed,
     parse_hub_name,
+    quantization_of,
     short_name_of,
     stem_of,
 )
@@ -226,6 +227,19 @@ def _recorded(path: Path) -> tuple[str, list[str]]:
     return found[0] if len(found) == 1 or (found and is_file) else ("", [])
 
 
+def full_name_of(path: Path) -> str:
+    """Return the name in the catalog of the model at a path, or nothing if it is the user's own or Ollama's. Blocks."""
+    path = model_path(path)
+    if name := _recorded(path)[0] or (name_of_store(path) if local.is_store(path) else ""):
+        return name
+    if (snapshot := path if local.is_snapshot(path) else local.snapshot_of(path)) is not None:
+        repository = hub_cache.repository_of_folder(snapshot.parents[1])
+        tag = "" if path == snapshot else quantization_of(path.name) or stem_of(path.name)
+        return str(HubName(repository, tag, min(hub_cache.branches_of(snapshot), default="")))
+    in_lm_studio = lm_studio_models(place for place in lm_studio_dirs() if path.is_relative_to(place))
+    return next((name for name, model in in_lm_studio.items() if model == path), "")
+
+
 def file_digests_of(path: Path) -> FileDigests:
     """Return what the publisher listed for the download at a path. It is empty for any other model. Blocks."""
     written = ownership.written_digests(path.parent if path.is_file() else path)
@@ -249,14 +263,21 @@ def served_copies(history: ModelHistory) -> list[Copy]:
     found = []
     for known in filter(KnownModel.has_files, reversed(history.models)):
         path = Path(known.path)
+        if "/" in known.ref.name and not known.ollama_name:  # Its own place lists it, under the name that it has now.
+            continue
         directory = path.parent if path.is_file() else path
         found.append(Copy("served", known.ref.name, path, directory, digests=frozenset({known.ref.digest})))
     return found
 
 
 def _of_node(state: Path) -> Iterator[Copy]:
+    yield from served_copies(read_history(state))
+    yield from stores_in(state)
+
+
+def stores_in(state: Path) -> Iterator[Copy]:
+    """Yield the weights that a node has received from its mesh, and its parts of unfinished downloads."""
     history = read_history(state)
-    yield from served_copies(history)
     for store in stores_of(state):
         is_whole = re.fullmatch("[0-9a-f]{40}", store.name) is not None and (store / MANIFEST_NAME).is_file()
         origin = None if is_whole else local.origin_of(store)  # of this node's part of a download
@@ -266,6 +287,10 @@ def _of_node(state: Path) -> Iterator[Copy]:
         on_hub = HubName(origin.repository, origin.tag) if origin else parse_hub_name(seen.ref.hub_name if seen else "")
         aliases = (store.name[:DIGEST_CHARS], *([seen.ref.name] if seen is not None else []))
         name = name_of_store(store) or aliases[0]
+        if "@" in name:
+            on_hub = parse_hub_name(name)
+        elif origin is not None and "/" not in name:  # An earlier release has begun it, and left the owner out.
+            name = str(on_hub)
         yield Copy("peers", name, store, store.resolve(), is_whole, aliases=aliases, hub_name=on_hub, state=state)
 
 
@@ -323,9 +348,19 @@ def is_short_name(text: str) -> bool:
     return is_word and not any(os.path.lexists(at_home(part)) for part in (text, text.rpartition(":")[0] or text))
 
 
+def _copies_for(text: str) -> list[Copy]:
+    """List the models that an argument may mean. A name on a hub means all files, and not a node's part of them."""
+    return [copy for copy in list_copies() if copy.place != "peers" or "/" not in full_name(text)]
+
+
+def find_part(text: str) -> Copy | None:
+    """Find the weights that a node on this machine has received of the model with some name."""
+    return resolve(text, [copy for copy in list_copies() if copy.place == "peers"], loosest_for_command(text))
+
+
 def find_named(text: str, loosest: Match | None = None) -> Copy | None:
     """`resolve` a command's argument among the models on this machine."""
-    return resolve(text, list_copies(), loosest_for_command(text) if loosest is None else loosest)
+    return resolve(text, _copies_for(text), loosest_for_command(text) if loosest is None else loosest)
 
 
 def modelfile_named(name: str, weights: Path) -> Modelfile | None:
@@ -357,7 +392,7 @@ def find_model(named: str) -> Path:
     name = parse_hub_name(named)
     if name is None and not is_short_name(named):
         return at_home(named)
-    copies = list_copies()
+    copies = _copies_for(named)
     if (found := resolve(named, copies, loosest_for_command(named))) is not None:
         if found.is_superseded and found.unsure:
             warn_unsure(found, f"`meshmoe pull {found.name}` updates it")
@@ -401,7 +436,7 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     name = parse_hub_name(named)
     if _split_path(named) is not None or (name is None and not is_short_name(named)):
         return None
-    copies = list_copies()
+    copies = _copies_for(named)
     try:
         found = resolve(named, copies, loosest_for_command(named))
     except AmbiguousModelError:

@@ -123,19 +123,33 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
             Nothing has been deleted then.
         CheckpointError: A file cannot be deleted.
     """
-    copies = find_removable(name, node_state)
+    return remove_copies(find_removable(name, node_state), own_models_dir(), force=force)
+
+
+def require_unneeded(copies: list[Copy], *, force: bool = False) -> None:
+    """Raise the `RequestError` with which `remove_model` would refuse some copies even if no process had them open."""
+    for copy in copies:
+        if not force:
+            _require_not_in_custody(copy)
+        _require_known_files(copy)
+
+
+def remove_copies(copies: list[Copy], models_dir: Path | None, *, force: bool = False) -> list[Removed]:
+    """Do what `remove_model` does, given the copies and the directory of downloads."""
     try:
         with ExitStack() as locks:
-            _require_removable(copies, locks, force=force)
+            for directory in sorted({copy.directory for copy in copies}):
+                _lock_unused(directory, locks)
+            require_unneeded(copies, force=force)
             for copy in copies:
-                keep_weights(own_models_dir(), copy.directory)
+                keep_weights(models_dir, copy.directory)
             notes = [note for copy in copies for note in notes_of(copy)]
             doomed = [(copy, _files_of(copy)) for copy in copies]
             removed = [_delete(copy, *files) for copy, files in doomed]
         for copy in copies:
             _tidy(copy)
     except OSError as error:
-        raise CheckpointError(f"cannot delete {error.filename or name}: {error.strerror}") from error
+        raise CheckpointError(f"cannot delete {error.filename or copies[0].name}: {error.strerror}") from error
     return removed + _remove_caches(notes)
 
 
@@ -161,15 +175,6 @@ def is_locked(directory: Path) -> bool:
     return False
 
 
-def _require_removable(copies: list[Copy], locks: ExitStack, *, force: bool = False) -> None:
-    for directory in sorted({copy.directory for copy in copies}):
-        _lock_unused(directory, locks)
-    for copy in copies:
-        if not force:
-            _require_not_in_custody(copy)
-        _require_known_files(copy)
-
-
 def _lock_unused(directory: Path, locks: ExitStack) -> None:
     """Take the locks that downloads and nodes hold, so that none can start during the deletion."""
     descriptors = [system.open_to_lock(directory)]
@@ -182,8 +187,8 @@ def _lock_unused(directory: Path, locks: ExitStack) -> None:
             system.lock(descriptor, wait=False)
         except BlockingIOError:
             raise RequestError(
-                f"{directory} is in use by a node or a download: if it is the mesh's model, switch to another with "
-                "`meshmoe model use NAME`; if it is a local model, wait until it is unloaded; if it is a "
+                f"{directory} is in use by a node or a download: if it is shared, stop that with "
+                "`meshmoe model unshare NAME`; if it is a local model, wait until it is unloaded; if it is a "
                 "--draft-model or a download, stop that process",
                 http_status=409,
             ) from None
@@ -208,7 +213,7 @@ def _require_not_in_custody(copy: Copy) -> None:
         word = system.shell_word(copy.directory.name[:DIGEST_CHARS] if copy.place == "peers" else copy.name)
         raise RequestError(
             f"{loss}: if that mesh is no longer used, delete it with `meshmoe rm --force {word}`; otherwise "
-            "start that node and switch to another model with `meshmoe model use NAME`",
+            "run `meshmoe model unshare NAME` while that node runs",
             http_status=409,
         )
 

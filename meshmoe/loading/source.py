@@ -22,12 +22,12 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.library.hub_cache import cached_repository
 from meshmoe.library.needs import needs_of
-from meshmoe.library.places import file_digests_of, modelfile_named
+from meshmoe.library.places import file_digests_of, full_name_of, modelfile_named
 from meshmoe.library.removal import mark_in_use
 from meshmoe.loading.closing import close_weights, closed_on_error
 from meshmoe.memory.division import expert_memory_bytes
 from meshmoe.memory.needs import ModelNeeds
-from meshmoe.mesh.switching.records import FileDigests
+from meshmoe.mesh.switching.records import NAME_CHARS_MAX, FileDigests
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import is_store, origin_of, read_record
@@ -217,15 +217,20 @@ async def open_model(
         CapacityError: See `open_checkpoint`.
         CheckpointError: It is not usable. The message gives the reason.
     """
+    name = await trio.to_thread.run_sync(full_name_of, directory)
     if await trio.to_thread.run_sync(is_store, directory):
-        return await _open_store(directory, cache_dir)
+        return _named(await _open_store(directory, cache_dir), name)
     modelfile = await trio.to_thread.run_sync(_modelfile_for, asked, directory) if asked else None
     if modelfile is None:
-        return await open_checkpoint(directory, cache_dir, progress, settings)
+        return _named(await open_checkpoint(directory, cache_dir, progress, settings), name)
     opening = partial(Checkpoint.open, directory, cache_dir=cache_dir, modelfile=modelfile)
     checkpoint = await trio.to_thread.run_sync(opening)
     source = await open_checkpoint(directory, cache_dir, progress, settings, checkpoint=checkpoint)
     return replace(source, name=modelfile.name, ollama_name=modelfile.name)
+
+
+def _named(source: ModelSource, full_name: str) -> ModelSource:
+    return replace(source, name=full_name) if 0 < len(full_name) <= NAME_CHARS_MAX else source
 
 
 def _modelfile_for(asked: str, weights: Path) -> Modelfile | None:

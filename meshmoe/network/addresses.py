@@ -81,6 +81,16 @@ def is_here_only(host: str) -> bool:
     return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
 
 
+def loopback_warning(host: str) -> str:
+    """Warn if the name in ``--listen`` resolves to loopback, as a machine's own does on Debian. Else return nothing."""
+    if is_address(host) or host.lower().rstrip(".").endswith("localhost") or not is_here_only(host):
+        return ""
+    return (
+        f"--listen: {host} resolves to a loopback address, so no other machine can join: give this machine's address "
+        "in the network, or 0.0.0.0"
+    )
+
+
 def everywhere() -> str:
     """Return the default wildcard to listen on. It includes IPv6 if this machine's best address is an IPv6 one."""
     found = local_addresses()

@@ -36,7 +36,7 @@ from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.sharing.weights.fetching import model_of_mesh
 from meshmoe.state.paths import download_dirs, store_for
 from meshmoe.state.settings import NodeSettings
-from meshmoe.transport.messages import Hello, Welcome
+from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Welcome
 
 logger = logging.getLogger(__name__)
 
@@ -167,6 +167,8 @@ class Arrival:
             self.may_lack_model = self.own is None
         elif named is not None and wanted is not None:
             log_following(named.name, wanted)
+        if named is not None and named is not self.own:
+            self._switcher.files.set_aside(named)
 
     async def _starts_without_model(self, *, is_alone: bool) -> bool:
         """Return whether a node whose mesh has not switched to a model goes without one. A member does as it did."""
@@ -400,6 +402,8 @@ class Arrival:
             except (MeshmoeError, OSError) as error:
                 logger.warning("this node's part of the download is not used: %s", error)
         name = source.name if ref is None else ref.name
+        if ref is None and welcome is None and known is not None and known.ref.hub_name and digest == self._last_digest:
+            name = known.ref.name  # It keeps the name under which it has been shared.
         return dataclasses.replace(source, name=name, hub_name=hub_name, origin=origin, files=files)
 
     async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
@@ -436,7 +440,7 @@ class Arrival:
     async def _greet_peers(self, greeter: JoinClient, hello: BuildHello) -> Welcome | None:
         """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
         try:
-            welcome = await greeter.greet(self._settings.peers, hello(self.own))
+            welcome = await self._greet_patiently(greeter, hello)
         except NoAnswerError as error:
             if not self.is_member:
                 raise
@@ -446,6 +450,25 @@ class Arrival:
             return None
         await trio.to_thread.run_sync(remember_join, self._settings)
         return welcome
+
+    async def _greet_patiently(self, greeter: JoinClient, hello: BuildHello) -> Welcome:
+        """Greet ``--peer``. A newcomer with a token waits for an answer, because machines start in any order."""
+        peers = self._settings.peers
+        may_wait = not self.is_member and any(one.ticket and one.protocol in (None, PROTOCOL_VERSION) for one in peers)
+        while True:
+            try:
+                welcome = await greeter.greet(peers, hello(self.own))
+            except NoAnswerError as error:
+                if not may_wait:
+                    raise
+                if not self.waits_for:
+                    logger.warning("%s; this node keeps trying", error)
+                    self.waits_for = "the node that its token names"
+                    self._switcher.on_change()
+                await trio.sleep(COME_BACK_EVERY_S)
+            else:
+                self.waits_for = ""
+                return welcome
 
     async def _come_back(self, greeter: JoinClient, network: Network, hello: BuildHello) -> Welcome | None:
         """Rejoin the node's former mesh. A node that needs the mesh for its model waits until a member answers."""

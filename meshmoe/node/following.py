@@ -133,8 +133,9 @@ class Follower:
             shared.ready = trio.Event()
         await shared.detach()
         kept = self._kept_model()
-        if kept is None and shared.source is not None:
-            switcher.files.set_aside(shared.source)
+        for source in (shared.source, shared.arrival.own):  # The mesh may have switched before the node got to serve.
+            if source is not None and (kept is None or source.source is not kept.source):
+                switcher.files.set_aside(source)
         self._server.share(None, None)
         shared.source = None
         shared.arrival = shared.arrival.after(self._network, is_connected=is_connected)

@@ -9,13 +9,22 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.library.history import HISTORY_FILE
 from meshmoe.network.returning import JOINED_FILE
-from meshmoe.state.paths import CUSTODY_FILE, EARLIER_CUSTODY, MESH_FILE, ROSTER_FILE
+from meshmoe.state.paths import CUSTODY_FILE, EARLIER_CUSTODY, MESH_FILE, REMOVALS_FILE, ROSTER_FILE
 from meshmoe.state.security import KEY_FILE
 
 _FORMER_MESHES = "former-meshes"
 """The subdirectory of the state directory that has one numbered directory for each mesh that was set aside."""
 
-_MEMBERSHIP = (MESH_FILE, ROSTER_FILE, JOINED_FILE, HISTORY_FILE, CUSTODY_FILE, EARLIER_CUSTODY, KEY_FILE)
+_MEMBERSHIP = (
+    MESH_FILE,
+    ROSTER_FILE,
+    JOINED_FILE,
+    HISTORY_FILE,
+    REMOVALS_FILE,
+    CUSTODY_FILE,
+    EARLIER_CUSTODY,
+    KEY_FILE,
+)
 """Weights and KV caches are not listed. They are stored by digest, so any mesh may reuse them."""
 
 

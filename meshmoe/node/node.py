@@ -264,6 +264,7 @@ class Node:
             nursery.start_soon(network.run)
             nursery.start_soon(self.unit_server.run)
             nursery.start_soon(self.hand_over.run)
+            nursery.start_soon(self.shared.disks.run, network, self.models)
             nursery.start_soon(self.shared.downloads.run, network, self.unit_server)
             nursery.start_soon(self._announce_regularly, network)
             nursery.start_soon(self.shared.follow, network)

@@ -29,6 +29,7 @@ from meshmoe.state.phase import Phase
 from meshmoe.status.benefits import add_benefits
 from meshmoe.status.connections import add_connections
 from meshmoe.status.schema import (
+    DISK_FULL,
     AgreementStatus,
     CustodyStatus,
     GpuStatus,
@@ -240,6 +241,9 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             memory_offer=load.offer,
             gpu_served_share=None if load.gpu_served_percent is None else load.gpu_served_percent / 100,
         )
+    if (disk := view.disk) is not None:
+        problem = peer.disk_problem or (DISK_FULL if disk.is_full else "")
+        peer = replace(peer, stored_models=list(disk.stores), disk_problem=problem)
     speed = {
         "expert_call_us": info.expert_call_us,
         "read_bytes_per_s": info.read_bytes_per_s,

@@ -33,6 +33,9 @@ ROSTER_FILE = "members.msgpack"
 REFERENCES_FILE = "local-models.msgpack"
 """The copies of local models that have answered at a node (`meshmoe.node.local.references`)."""
 
+REMOVALS_FILE = "removals.msgpack"
+"""The models that members have yet to delete (`meshmoe.mesh.switching.removals`)."""
+
 CUSTODY_FILE = "custody.msgpack"
 """The file in the state directory with the node's claims on the experts of its current model."""
 

@@ -32,6 +32,8 @@ type Level = Literal["info", "warning", "error"]
 DIRECT = "direct"
 """The `PeerStatus.connection` of a peer that this node has dialed."""
 
+DISK_FULL = "its disk is full: free some space, for example with `meshmoe rm NAME`"
+
 
 class PeerStatus(msgspec.Struct, kw_only=True):
     """One node of the mesh as this node sees it. This node is listed too.
@@ -75,9 +77,10 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         paged_bytes: Size of the experts that it holds beyond its memory, and so pages from disk.
         cpu_taken_percent: The share of its compute threads for which other programs have left no core in the last
             10 s, in steps of 25.
-        disk_problem: Why its disk keeps it from holding experts, and what to do; empty as a rule.
         slow_paths: The slower paths that it takes, each with what to do. Another node reports the first four of the
             shared model, beginning with its ``gpu_warning``.
+        disk_problem: Why its disk keeps it from holding experts, or `DISK_FULL`; empty as a rule.
+        stored_models: The models of which it has weights from the mesh.
         memory_offer: The memory that it would have for another model; None if it does not report that.
         slowdown: How many times as long as usual it takes to compute now; 1 as a rule.
         first_token_s_without, tokens_per_s_without: The speeds of `PlacementStatus` without this node. None for the
@@ -137,6 +140,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     cpu_taken_percent: int = 0
     disk_problem: str = ""
     slow_paths: list[str] = []
+    stored_models: list[str] = []
     memory_offer: MemoryOffer | None = None
     slowdown: float = 1.0
     first_token_s_without: float | None = None

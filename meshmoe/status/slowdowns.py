@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_duration, format_rate, format_size
 from meshmoe.status.progress import MeshProgress, NodeProgress, mesh_progress
-from meshmoe.status.schema import NodeStatus, PeerStatus, SlowdownStatus
+from meshmoe.status.schema import DISK_FULL, NodeStatus, PeerStatus, SlowdownStatus
 
 _LOADING_BYTES_MIN = 256 << 20
 _LOADING_S_MIN = 5.0
@@ -47,7 +47,8 @@ def paging_note(status: NodeStatus) -> str:
 
 
 def _disk(status: NodeStatus, peer: PeerStatus) -> SlowdownStatus:
-    text = f"{peer.node} cannot load some {status.part}s: {peer.disk_problem}"
+    what = "store further weights" if peer.disk_problem == DISK_FULL else f"load some {status.part}s"
+    text = f"{peer.node} cannot {what}: {peer.disk_problem}"
     return SlowdownStatus(cause="disk", nodes=[peer.node], text=text)
 
 

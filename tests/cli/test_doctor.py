@@ -17,12 +17,13 @@ from meshmoe.cli.doctor import closed_ports, loses_large_packets
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError
 from meshmoe.core.files import forget_settings
 from meshmoe.core.process.starting import starting_note
-from meshmoe.library.history import KnownModel, ModelHistory, write_history
+from meshmoe.library.history import KnownModel, ModelHistory
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 from tests.cli.conftest import start
+from tests.library.histories import write_history
 
 
 @pytest.fixture(autouse=True)

@@ -10,11 +10,12 @@ import pytest
 
 from meshmoe.core.system import system
 from meshmoe.core.system.base import Memory
-from meshmoe.library.history import ModelHistory, write_history
+from meshmoe.library.history import ModelHistory
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME
 from meshmoe.node import read_ahead
 from meshmoe.state import paths
+from tests.library.histories import write_history
 from tests.node.support import settings
 
 DIGEST = "ab" * 20

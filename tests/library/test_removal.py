@@ -12,7 +12,7 @@ import pytest
 from meshmoe.core.errors import RequestError
 from meshmoe.core.files import cache_dir, lock_directory
 from meshmoe.core.ids import NodeId
-from meshmoe.library.history import ModelHistory, write_history
+from meshmoe.library.history import ModelHistory
 from meshmoe.library.places import needs_download, place_for, remember
 from meshmoe.library.removal import mark_in_use, note_custody, remove_model
 from meshmoe.mesh.custody.records import CustodyState
@@ -21,6 +21,7 @@ from meshmoe.model.files import local, ownership
 from meshmoe.model.files.names import parse_hub_name
 from meshmoe.state.paths import state_dir
 from meshmoe.state.security import Security
+from tests.library.histories import write_history
 
 DIGEST, OTHER = "ab" * 20, "cd" * 20
 FILES = ("model.safetensors", "config.json", "tokenizer.json")

@@ -166,7 +166,7 @@ def _choice(row: ModelRow, shareable: Names | None = None) -> ModelChoice:
     return ModelChoice(
         **msgspec.structs.asdict(row),
         description="" if model is None else model.description,
-        command=f"meshmoe {'pull' if row.is_interrupted else 'model use'} {system.shell_word(row.name)}",
+        command=row.resume_command if row.is_interrupted else f"meshmoe model use {system.shell_word(row.name)}",
         can_be_deleted=row.place in _OURS and row.state != "downloading",
         can_be_shared=is_here and row.place != "created",  # the mesh would get only its weights
         has_estimate=is_here or row.place == "recommended" or is_open,

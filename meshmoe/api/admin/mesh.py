@@ -157,20 +157,6 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         return model
 
 
-async def health(request: Request) -> JsonResponse:
-    """Answer ``GET /health``: 200 if the node can serve a request now, and otherwise 503 with the reason.
-
-    It also answers 503 for a minute after the scheduler has failed a request for lack of progress. The node still takes
-    requests then, but a load balancer should prefer another one.
-    """
-    service: Node = request.app.state.service
-    refusal = service.refusal()
-    reason = service.stall if refusal is None else str(refusal)
-    if reason:
-        return JsonResponse({"status": "unavailable", "reason": reason}, status_code=503)
-    return JsonResponse({"status": "ok", "reason": ""})
-
-
 async def mesh_leave(request: Request) -> ASGIApp:
     """Answer ``POST /mesh/leave``: leave the mesh, and stream the progress as newline-delimited JSON.
 
@@ -286,6 +272,8 @@ class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
     may_sleep: bool = False
     download: bool = False
+    everywhere: bool = False
+    check: bool = False
     asked: Annotated[str, Meta(max_length=4096)] = ""
 
 
@@ -299,10 +287,17 @@ async def mesh_model(request: Request) -> ASGIApp:
     OpenAI's format. A switch that has been proposed continues if the client disconnects.
 
     ``DELETE`` stops sharing or downloading the model with some ``name``, and answers ``{"done":true,"model":NAME}``.
+    With ``everywhere``, all members also delete it, and ``left`` has those that have not yet, each with the reason.
+    With ``check`` too, the name is only looked up.
     """
     body = await _body(request, UseModelBody)
     service: Node = request.app.state.service
     commands = service.shared.commands
+    if request.method == "DELETE" and body.everywhere:
+        await registry_of(request).refresh()
+        name = registry_of(request).select_stored(body.name)
+        left = {} if body.check else await commands.remove_everywhere(name)
+        return JsonResponse({"done": not body.check, "model": name, "left": left})
     if request.method == "DELETE":
         if name := commands.cancel_download(body.name):
             return JsonResponse({"done": True, "model": name})

@@ -23,6 +23,7 @@ from meshmoe.api.admin import keys as api_keys
 from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
 from meshmoe.api.admin.files import member_files
+from meshmoe.api.admin.health import health
 from meshmoe.api.admin.mesh import (
     ExpelBody,
     ForgetBody,
@@ -30,7 +31,6 @@ from meshmoe.api.admin.mesh import (
     StatusFeed,
     expel,
     forget,
-    health,
     list_models,
     mesh_events,
     mesh_history,
@@ -261,8 +261,9 @@ def description() -> dict[str, Any]:
         return {"parameters": [{"name": parameter, "in": "path", "required": True, "schema": schema}]}
 
     listed = {"type": "object", "required": ["tokens"], "properties": {"tokens": _list(of[TokenStatus])}}
+    model = {"name": "model", "in": "query", "schema": {"type": "string"}}
     paths = {
-        "/health": {"get": operation("Check whether the node can serve a request now", _OBJECT)},
+        "/health": {"get": operation("Check whether the node can serve a request now", _OBJECT, parameters=[model])},
         "/v1/models": {"get": operation("List the models of all nodes", _OBJECT)},
         "/v1/models/{name}": {"get": operation("Get a model", _OBJECT, **named("name"))},
         "/v1/completions": {"post": operation("Create a completion", _OBJECT, of[CompletionBody])},

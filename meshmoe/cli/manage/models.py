@@ -23,8 +23,9 @@ from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.library import inventory
+from meshmoe.library.dependents import notes_of
 from meshmoe.library.inventory import ModelRow, directory_bytes
-from meshmoe.library.matching import Match
+from meshmoe.library.matching import Copy, Match, is_among, resolve
 from meshmoe.library.places import find_named, list_copies, own_models_dir, replacement_for
 from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.native.packed_cache import PackedModel
@@ -43,7 +44,7 @@ _SOURCES = {
 }
 """The description of each `ModelRow.place`. That of a model which only other nodes have is its own."""
 
-_STATES = {"waiting": "waiting for its turn", "asleep": "asleep"}
+_STATES = {"downloading": "being downloaded", "waiting": "waiting for its turn", "asleep": "asleep"}
 
 _EXPIRY_SLACK_S = 6
 """Nodes round the end of a keep-alive time up by less than this, which must not turn five minutes into six."""
@@ -72,7 +73,7 @@ def _where(model: ModelRow) -> str:
     if model.source:
         where = f"created from {model.source}"
     elif model.is_interrupted:
-        where = f"unfinished download: `meshmoe pull {system.shell_word(model.name)}` resumes it"
+        where = f"unfinished download: `{model.resume_command}` resumes it"
     elif model.place == "ollama":
         where += _ollama_note(model.full_name, Path(model.path))
     packed = f"{format_size(model.packed_bytes)} packed" if model.packed_bytes else ""
@@ -169,30 +170,89 @@ def stop(name: str, socket_path: Path) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="MODEL...")
 @click.option("--state", type=PATH, metavar="DIR", help="Also look in the state directory that a node was given.")
 @click.option("--force", is_flag=True, help="Delete it even if the mesh of a stopped node may need it.")
+@click.option("--everywhere", is_flag=True, help="Stop sharing it, and delete it on all machines of the mesh.")
 @socket_option
-def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Path) -> None:
+def rm(names: tuple[str, ...], state: Path | None, force: bool, everywhere: bool, socket_path: Path) -> None:
     """Unload and delete models that meshmoe has downloaded.
 
     MODEL is a name from `meshmoe list`, or a directory from `meshmoe disk`. The download, the weights that nodes
     received from peers and the packed copies are deleted. Ollama's files, your own and those that you have changed are
     never deleted, and neither is a model that is in use or, without --force, one that a mesh needs.
+
+    With --everywhere, a machine that is off deletes the model when it returns.
     """
-    left = list(dict.fromkeys(names))
+    if everywhere and (force or state):
+        raise ConfigError("--everywhere asks the running mesh, so it takes neither --force nor --state")
+    status = None
+    with suppress(MeshmoeError):  # Deleting here needs no node.
+        status = NodeClient(socket_path).status()
+    left = list(dict.fromkeys(name.strip() for name in names))
     try:
         for name in left:
-            _require_known(name, state)
+            if everywhere:
+                NodeClient(socket_path).post("/mesh/model", {"name": name, "everywhere": True, "check": True}, "DELETE")
+            else:
+                _require_deletable(name, state, status, force=force)
         while left:
-            with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
-                if not _created_name(left[0]):  # other names may have its weights
-                    _unload(NodeClient(socket_path), left[0])
-            delete_model(left[0], state, force=force)
+            if everywhere:
+                _delete_everywhere(NodeClient(socket_path), left[0])
+            else:
+                _delete_here(NodeClient(socket_path), left[0], state, status, force=force)
             del left[0]
-            with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
-                NodeClient(socket_path).get("/v1/models")
     except MeshmoeError:
         if len(left) > 1:
             click.echo(f"not deleted: {', '.join(left)}", err=True)
         raise
+
+
+def _delete_here(client: NodeClient, name: str, state: Path | None, status: NodeStatus | None, *, force: bool) -> None:
+    row = _row_of(name, status)
+    is_own = row is not None and status is not None and any(copy.node == status.node for copy in row.copies)
+    if is_own and not _created_name(name):  # other names may have a created model's weights
+        with suppress(MeshmoeError):  # deleting will say why the model is in use
+            _unload(client, name)
+    delete_model(name, state, force=force)
+    with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
+        client.get("/v1/models")
+    if elsewhere := _elsewhere(name, status):
+        click.echo(addressed(f"{name} is also {elsewhere}"))
+
+
+def _delete_everywhere(client: NodeClient, name: str) -> None:
+    answer = msgspec.json.decode(client.post("/mesh/model", {"name": name, "everywhere": True}, "DELETE"))
+    model = answer["model"]
+    status = client.status()
+    if done := [peer.node for peer in status.peers if peer.last_seen_s is None and peer.node not in answer["left"]]:
+        click.echo(f"meshmoe no longer stores {model} on {in_words(done)}")
+    if keeping := [copy.node for copy in status.local_models if copy.name == model and copy.node in done]:
+        click.echo(f"it stays on {in_words(keeping)}, in files that meshmoe has not downloaded")
+    if absent := [node for node, problem in answer["left"].items() if not problem]:
+        click.echo(f"it will be deleted on {in_words(absent)} at the next start there")
+    if problems := [f"on {node}, {problem}" for node, problem in answer["left"].items() if problem]:
+        raise MeshmoeError(f"{model} is not deleted yet, and the nodes keep trying: {'; '.join(problems)}")
+
+
+def _row_of(name: str, status: NodeStatus | None) -> ModelRow | None:
+    """Find the model that a name means among those that the mesh knows of."""
+    rows = inventory.list_models(status)
+    for peer in [] if status is None else status.peers:
+        rows += [ModelRow(stored, stored) for stored in peer.stored_models]
+    by_name = {one: row for row in reversed(rows) for one in row.names}
+    with suppress(RequestError):  # it fits several
+        if (found := resolve(name, [Copy("member", one) for one in by_name], Match.NO_TAG)) is not None:
+            return by_name[found.name]
+    return None
+
+
+def _elsewhere(name: str, status: NodeStatus | None) -> str:
+    """Say which other machines have a model, and how to delete it there. Returns nothing if none has."""
+    if status is None or (row := _row_of(name, status)) is None:
+        return ""
+    nodes = {copy.node for copy in row.copies}
+    nodes |= {peer.node for peer in status.peers if {*peer.stored_models, *peer.only_models} & set(row.names)}
+    if not (others := sorted(nodes - {status.node})):
+        return ""
+    return f"on {in_words(others)}: `meshmoe rm --everywhere {system.shell_word(row.name)}` deletes it on all machines"
 
 
 def _created_name(name: str) -> str:
@@ -201,14 +261,14 @@ def _created_name(name: str) -> str:
     return found.name if found is not None and found.created else ""
 
 
-def _require_known(name: str, state: Path | None) -> None:
-    """Raise `RequestError` unless a name is that of exactly one model of which meshmoe may delete something."""
-    from meshmoe.library.removal import find_removable
+def _require_deletable(name: str, state: Path | None, status: NodeStatus | None, *, force: bool) -> None:
+    """Raise `RequestError` unless a name is that of exactly one model of which meshmoe may delete something now."""
+    from meshmoe.library.removal import find_removable, require_unneeded
 
     if _created_name(name):
         return
     try:
-        find_removable(name, state)
+        copies = find_removable(name, state)
     except RequestError as error:
         if _only_packed(name):
             return
@@ -222,7 +282,20 @@ def _require_known(name: str, state: Path | None) -> None:
                 f"{found.name} belongs to Ollama, whose files meshmoe never changes: delete it with `ollama rm`; "
                 "`meshmoe disk --clean` deletes meshmoe's packed copy"
             ) from None
+        if error.code == "model_not_found" and (elsewhere := _elsewhere(name, status)):
+            raise RequestError(f"{name} is not on this machine, but {elsewhere}") from None
         raise
+    digests = {note.digest for copy in copies for note in notes_of(copy)}
+    for shared in [] if status is None else status.shared_models:
+        is_meant = any(is_among(copy.name, [shared.name, *shared.aliases]) for copy in copies)
+        if shared.digest in digests and is_meant and (shared.is_current or not force):
+            word = system.shell_word(shared.name)
+            raise RequestError(
+                f"the mesh shares {shared.name}: stop that with `meshmoe model unshare {word}`, or delete it on all "
+                f"machines with `meshmoe rm --everywhere {word}`",
+                http_status=409,
+            )
+    require_unneeded(copies, force=force)
 
 
 def delete_model(name: str, state: Path | None, *, force: bool) -> None:

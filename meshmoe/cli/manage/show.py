@@ -25,7 +25,7 @@ from meshmoe.core.resources import is_memory_limited
 from meshmoe.core.units import format_size
 from meshmoe.library.matching import is_among
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
-from meshmoe.library.places import needs_download
+from meshmoe.library.places import find_part, needs_download
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.store.unit_names import UnitName
@@ -116,11 +116,13 @@ def show(directory: str | None, with_profiles: bool, as_json: bool, socket_path:
         with suppress(RequestError):  # no model has been run yet
             directory = describe_listed(NodeClient(socket_path), None)["id"]
     is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
-    if directory is not None and not is_served and needs_download(directory):
+    is_on_hub = directory is not None and not is_served and needs_download(directory)
+    part = find_part(directory) if directory is not None and is_on_hub else None
+    if directory is not None and is_on_hub and part is None:
         name = str(name_to_pull(directory))
         described = _describe_on_hub(name, status)
     else:
-        path = named_or_served(directory, socket_path)
+        path = named_or_served(directory, socket_path) if part is None else part.path
         name = str(path)
         described = _describe_files(path, status)
     if not isinstance(described, tuple):

@@ -36,7 +36,7 @@ class ExpertPiece(NamedTuple):
 
 
 class _Span(NamedTuple):
-    """Bytes of a file that the model uses: ``count`` runs of ``run_bytes``, one every ``step_bytes`` from ``begin`` on.
+    """Bytes of a file that the model uses: ``runs`` of ``run_bytes``, one every ``step_bytes`` from ``begin`` on.
 
     ``source`` is a piece of an expert, an offset in the trunk, or None for bytes that were read with the headers.
     """
@@ -44,12 +44,12 @@ class _Span(NamedTuple):
     begin: int
     run_bytes: int
     source: ExpertPiece | int | None
-    count: int = 1
+    runs: int = 1
     step_bytes: int = 0
 
     @property
     def end(self) -> int:
-        return self.begin + (self.count - 1) * self.step_bytes + self.run_bytes
+        return self.begin + (self.runs - 1) * self.step_bytes + self.run_bytes
 
 
 @dataclass(frozen=True)
@@ -114,9 +114,9 @@ class FileCheck:
                 data = staging.read_trunk(span.source, span.run_bytes)
             else:
                 data = read_range(self._path, span.begin, span.run_bytes)
-            if len(data) != span.count * span.run_bytes:
+            if len(data) != span.runs * span.run_bytes:
                 raise DamagedFileError(self._model, self.file.name)
-            runs = np.frombuffer(data, np.uint8).reshape(span.count, span.run_bytes)
+            runs = np.frombuffer(data, np.uint8).reshape(span.runs, span.run_bytes)
             place = as_strided(content[span.begin - window.begin :], runs.shape, (span.step_bytes, 1))
             place[:] = runs
             placed.append((place, runs))

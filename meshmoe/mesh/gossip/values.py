@@ -35,6 +35,7 @@ from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.switching.records import DownloadReport, Ledger, SwitchReport
+from meshmoe.mesh.switching.removals import DiskReport
 from meshmoe.mesh.switching.target import RunnerReport, Unloading
 
 VALUE_BYTES_MAX = 8192
@@ -430,6 +431,7 @@ type Value = (
     | KvEpoch
     | Stored
     | Waiting
+    | DiskReport
     | DownloadReport
     | Absent
     | Reach
@@ -451,6 +453,7 @@ _SINGLE: dict[str, type[Value]] = {
     "runner": RunnerReport,
     "stored": Stored,
     "waiting": Waiting,
+    "disk": DiskReport,
     "download": DownloadReport,
     "absent": Absent,
     "reach": Reach,

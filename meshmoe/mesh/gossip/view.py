@@ -37,6 +37,7 @@ from meshmoe.mesh.gossip.values import (
 )
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.switching.records import DownloadReport, Ledger, SwitchReport
+from meshmoe.mesh.switching.removals import DiskReport
 from meshmoe.mesh.switching.target import RunnerReport
 
 
@@ -68,6 +69,7 @@ class NodeView(msgspec.Struct, frozen=True):
         deletions: The deleted chats that it lists for the mesh.
         waiting: Its parts of the shared models that wait for their turn.
         download: Its part in the mesh's latest download.
+        disk: What it reports about its disk; None if there is nothing to report.
         session: Changes whenever it closes its shared model.
     """
 
@@ -94,6 +96,7 @@ class NodeView(msgspec.Struct, frozen=True):
     usage: Usage | None = None
     deletions: Deletions | None = None
     waiting: Waiting | None = None
+    disk: DiskReport | None = None
     download: DownloadReport | None = None
     session: int = 0
 

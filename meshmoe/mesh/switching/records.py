@@ -71,7 +71,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         digest: The digest of its manifest.
-        name: The name under which the API lists it.
+        name: Its full name in the catalog. For a download, earlier releases stored one without owner and branch.
         hub_name: ``owner/name[:tag]`` if it was downloaded from a hub.
         manifest_bytes: The size of its manifest.
         encoder_digest: The digest of its vision encoder, if it has one.
@@ -109,6 +109,11 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     def origin(self) -> str:
         """``owner/name[:tag]@commit``, or an empty string if nodes cannot download it."""
         return self.revision and f"{self.hub_name}@{self.revision}"
+
+    @property
+    def names(self) -> list[str]:
+        """Its name, and the one on the hub, unless that means the main branch while this is another."""
+        return [self.name] if "@" in self.name else list(dict.fromkeys(filter(None, (self.name, self.hub_name))))
 
     @property
     def needs(self) -> ModelNeeds:

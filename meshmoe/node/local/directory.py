@@ -150,6 +150,7 @@ class ModelDirectory:
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
+        self.mesh.disks.wake()
         await self._listing.refresh()
 
     def _note_scan(self) -> None:
@@ -260,14 +261,17 @@ class ModelDirectory:
     def _shared_copies(self, waiting: dict[str, ModelRef]) -> Iterator[Copy]:
         """Yield all names of the shared models, beginning with the one that this node has open."""
         names = [self.mesh.model_name, *self.mesh.model_aliases] if self.mesh.model_name else []
+        taken = {model.name for model in self.mesh.models()}
         if (source := self.host.model_source) is None:
             yield from (Copy("mesh", name) for name in names)
         elif names:
-            names += [source.origin.partition("@")[0], source.origin, source.hub_name]
+            on_hub = [] if "@" in source.name else [source.origin.partition("@")[0], source.hub_name]
+            names += [source.origin, *(name for name in on_hub if name not in taken)]
             yield from self._copies_of(self._open_digest, names, source.ollama_name)
         for ref in waiting.values():
             known = self._history.of_digest(ref.digest) or KnownModel(ref)
-            yield from self._copies_of(ref.digest, [ref.name, ref.hub_name], known.ollama_name)
+            names = [ref.name, *(name for name in ref.names if name not in taken)]
+            yield from self._copies_of(ref.digest, names, known.ollama_name)
 
     def _places_of(self, digest: str) -> tuple[Path, Path]:
         """Return where this node has a shared model's files, as `ModelSource.places` does."""

@@ -195,6 +195,11 @@ class ModelRegistry(ModelSelector):
         if selection.entry is not None:
             await self.table.unload(selection.entry.weights)
 
+    async def unload_named(self, name: str) -> None:
+        """Unload the local model with a full name as soon as it is idle."""
+        if (entry := self._own().get(name)) is not None and not entry.created:  # Its source may go on running.
+            await self.table.unload(entry.weights)
+
     async def card_of(self, selection: Selection) -> ModelCard:
         """Describe a model of this node without loading it. Raises `MeshmoeError`."""
         if selection.entry is not None:

@@ -112,7 +112,8 @@ class ModelSelector(ModelDirectory):
         former = resolve(name, self._index().former, Match.FULL)
         if former is None or (known := self._history.of_digest(former.digest)) is None:
             return None
-        if (found := resolve(known.ref.hub_name, self._index().names)) is not None or not self.mesh.model_name:
+        found = resolve(known.ref.names[-1], self._index().names) if known.ref.hub_name else None
+        if found is not None or not self.mesh.model_name:
             return found
         what = (
             f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} to follow "
@@ -195,6 +196,27 @@ class ModelSelector(ModelDirectory):
             return shared[found.digest]
         known = f"it shares {listed(model.name for model in shared.values())}" if shared else "it shares none"
         raise RequestError(f"the mesh does not share {name[:NAME_CHARS_MAX]!r}: {known}", http_status=404)
+
+    def select_stored(self, name: str) -> str:
+        """Return the full name of the one model that a name means, wherever it is stored. Raises `RequestError`."""
+        index = self._index()
+        names = {
+            *(model.name for model in self.mesh.models()),
+            *index.own,
+            *index.theirs,
+            *self.mesh.disks.stored_names(),
+        }
+        if (download := self.mesh.downloads.machine.pending) is not None:
+            names.add(download.model.name)
+        found = resolve(name, index.shared, Match.FULL)
+        if shared := [model.name for model in self.mesh.models() if found is not None and model.digest == found.digest]:
+            return shared[0]
+        if (found := resolve(name, [Copy("member", one) for one in sorted(names)], Match.NO_TAG)) is not None:
+            return found.name
+        if (found := resolve(name, index.former, Match.FULL)) is not None:  # A member that is off may have parts of it.
+            return found.name
+        what = f"no machine has a model named {name[:NAME_CHARS_MAX]!r}: `meshmoe list` shows their models"
+        raise RequestError(what, code="model_not_found", http_status=404)
 
     def _require_known_mesh(self, name: str) -> None:
         """Raise `MeshmoeError` while a name may yet turn out to be that of the shared model."""

@@ -20,7 +20,7 @@ from meshmoe.core.errors import (
     RequestError,
     UnknownModelError,
 )
-from meshmoe.core.ids import in_words
+from meshmoe.core.ids import NodeId, in_words
 from meshmoe.library.finding import former_names
 from meshmoe.library.history import KnownModel
 from meshmoe.library.hub.staging import download_digest
@@ -44,6 +44,7 @@ from meshmoe.mesh.switching.records import (
     Switch,
     SwitchId,
 )
+from meshmoe.node.switch.disks import Disks
 from meshmoe.node.switch.download_driver import DownloadDriver
 from meshmoe.node.switch.driver import Host, SwitchDriver, story_of
 from meshmoe.node.switch.preparing import Candidate, can_page, describe_on_hub, try_model
@@ -56,7 +57,10 @@ from meshmoe.status.schema import SwitchStatus
 class SwitchCommands:
     """Proposes switches on one node, waits for their outcome, and describes their progress."""
 
-    def __init__(self, settings: NodeSettings, driver: SwitchDriver, downloads: DownloadDriver, host: Host) -> None:
+    def __init__(
+        self, settings: NodeSettings, driver: SwitchDriver, downloads: DownloadDriver, disks: Disks, host: Host
+    ) -> None:
+        self._disks = disks
         self._downloads = downloads
         self._settings = settings
         self._driver = driver
@@ -117,7 +121,7 @@ class SwitchCommands:
                 self._driver.feed(MakeDefault(SharedRef(ref, self._ledger.may_sleep), _wall_ms()))
         if switch is not None:
             await self._outcome(switch.id, ref)
-        await self._files.save()
+        await self._files.store()
         return ref.name, switch is not None
 
     async def _download(self, proposal: Propose) -> Switch:
@@ -187,7 +191,7 @@ class SwitchCommands:
         pending = self._downloads.machine.pending
         if pending is None:
             return ""
-        if resolve(text, former_names([KnownModel(pending.model)]), Match.FULL) is None:
+        if resolve(text, former_names([KnownModel(pending.model)]), Match.NO_TAG) is None:
             return ""
         self._downloads.cancel(f"it was cancelled on {self._settings.node}")
         return pending.model.name
@@ -210,10 +214,27 @@ class SwitchCommands:
         dropped = next((one.ref for one in listed if one.ref.digest == digest), None)
         if dropped is not None:  # or another node has just done the same
             self._driver.feed(Unshare(dropped, _wall_ms()))
-        await self._files.save()
+        await self._files.store()
         await self._host.until(
             lambda: self._driver.machine.report.model_digest not in (digest, None) or self._driver.is_paused
         )
+
+    async def remove_everywhere(self, name: str) -> dict[NodeId, str]:
+        """Stop sharing or downloading the model with a full name, and delete it on all members.
+
+        Returns and raises what `Disks.remove` does. It also raises as `stop_sharing`, and then changes nothing.
+        """
+        current = self._require_model()
+        listed = [one.ref for one in self._ledger.shared_models] or [current]
+        shared = [ref for ref in listed if ref.name == name and ref != NO_MODEL]
+        if (switch := self._in_progress()) is not None and switch.model.name == name and not switch.is_turn:
+            raise RequestError(f"the mesh is switching to {name}: try again then", http_status=409)
+        for ref in shared:
+            await self.stop_sharing(ref.digest)
+        if (download := self._downloads.machine.pending) is not None and download.model.name == name:
+            self._downloads.cancel(f"it was cancelled on {self._settings.node}")
+        former = [one.ref for one in reversed(self._files.history.models) if one.ref.name == name]
+        return await self._disks.remove(name, next(iter([*shared, *former]), None))
 
     def _in_progress(self) -> Switch | None:
         return None if self._driver.is_paused else self._ledger.preparing or self._ledger.loading
@@ -255,8 +276,12 @@ class SwitchCommands:
                     return known
                 if (candidate := await self._files.find(known)) is not None:
                     self._files.keep_open(known.digest, candidate)
-                    return known
+                    return self._as_listed(msgspec.structs.replace(known, name=ref.name))
         return ref
+
+    def _as_listed(self, model: ModelRef) -> ModelRef:
+        """Return the record of a model that is shared already, so that it keeps its name."""
+        return next((one.ref for one in self._ledger.shared_models if one.ref.digest == model.digest), model)
 
     async def _check(self, path: Path, asked: str = "") -> ModelRef:
         """Open a model, compute its digests and load it on trial."""

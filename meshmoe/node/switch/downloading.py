@@ -211,7 +211,7 @@ class Downloader:
 
     async def _until_leading(self) -> None:
         """Wait until this node is to assemble the model: as the proposer, or as the first to stand in for that."""
-        proposer = self._switch.by
+        proposer = NodeId(self._switch.by)
         since_s = trio.current_time()
         while proposer != self._settings.node and trio.current_time() <= since_s + STALL_S:
             await trio.sleep(_LOOK_S)

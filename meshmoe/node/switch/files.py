@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +17,14 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import model_path
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
-from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
+from meshmoe.library.history import (
+    HISTORY_FILE,
+    Choice,
+    KnownModel,
+    ModelHistory,
+    encode_history,
+    read_history,
+)
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody
 from meshmoe.loading.closing import close_weights
@@ -31,6 +38,7 @@ from meshmoe.mesh.switching.records import (
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.switch.preparing import Candidate, describe
 from meshmoe.state.settings import NodeSettings
+from meshmoe.state.stored_file import StoredFile
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +65,8 @@ class ModelFiles:
         """The models that are kept open for a switch, by digest."""
         self._changed = trio.Event()
         self._writing = trio.Lock()
+        self._file = StoredFile(settings.state_dir / HISTORY_FILE, lambda: encode_history(self._written))
+        self._is_stored = True
 
     # -- the history ---------------------------------------------------------------------------------------------------
 
@@ -72,30 +82,41 @@ class ModelFiles:
 
     async def run(self) -> None:
         """Keep the history on disk, until cancelled."""
-        while True:
-            await self._changed.wait()
-            self._changed = trio.Event()
-            self.close_unneeded()
-            await self.save()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._file.run)
+            while True:
+                await self._changed.wait()
+                self._changed = trio.Event()
+                self.close_unneeded()
+                await self.save()
 
     def note_change(self) -> None:
         """Have the history written soon."""
         self._changed.set()
 
     async def save(self, *, even_if_unchanged: bool = False) -> None:
-        """Write the history if it has changed. A node that has only served the bundled model has no file."""
+        """Do what `store` does, for a change that no user waits for. A failure is logged."""
+        with suppress(MeshmoeError):
+            await self.store(even_if_unchanged=even_if_unchanged)
+
+    async def store(self, *, even_if_unchanged: bool = False) -> None:
+        """Write the history if it has changed. A node that has only served the bundled model has no file.
+
+        Raises:
+            MeshmoeError: It cannot be written now. `run` keeps trying.
+        """
         async with self._writing:
             history = self.history
             has_paths = any(known.path not in ("", str(bundled_model_dir())) for known in history.models)
             is_wanted = self._has_file or has_paths or history.shares_none or history.ledger.latest is not None
-            if not self.is_recorded or not is_wanted or (history == self._written and not even_if_unchanged):
+            is_current = history == self._written and self._is_stored and not even_if_unchanged
+            if not self.is_recorded or not is_wanted or is_current:
                 return
-            try:
-                await trio.to_thread.run_sync(write_history, self._settings.state_dir, history)
-            except (MeshmoeError, UnicodeError) as error:
-                logger.error("%s: after a restart, this node depends on its peers to know the mesh's model", error)
             self._written = history
             self._has_file = True
+            self._is_stored = False
+            await self._file.save()
+            self._is_stored = True
 
     def keep_stored_ledger(self) -> None:
         """Leave the file as it is although the node has forgotten its ledger, until something else changes."""

@@ -28,7 +28,6 @@ from meshmoe.library.hub.resuming import DamagedFileError
 from meshmoe.library.hub.staging import download_digest, staging_store
 from meshmoe.library.inventory import directory_bytes
 from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
-from meshmoe.library.places import place_for
 from meshmoe.loading.source import ModelSource
 from meshmoe.loading.trunk import load_for_node
 from meshmoe.memory.division import holdable_bytes
@@ -48,7 +47,6 @@ from meshmoe.mesh.switching.records import (
     Switch,
 )
 from meshmoe.mesh.switching.shares import missing_experts
-from meshmoe.model.files.names import stem_of
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
@@ -118,9 +116,8 @@ def describe_on_hub(settings: NodeSettings, name: str) -> ModelRef:
         if problem := template_problem(load_tokenizer(weights.directory)):
             raise CheckpointError(f"{name}: {problem}: download it with `meshmoe pull NAME`, and correct that")
         needs = needs_of(weights, settings.weights, settings.dtype)
-        own_name = stem_of(listed.files[0].local) if listed.is_gguf else place_for(name).name
-        ref = _describe(weights, needs, NO_MODEL.digest, own_name, listed.origin)
-    if not ref.origin:
+        ref = _describe(weights, needs, NO_MODEL.digest, listed.requested, listed.origin)
+    if not ref.origin or ref.name != listed.requested:
         raise CheckpointError(f"the name {name} is too long for a mesh: download it with `meshmoe pull NAME` first")
     ref = msgspec.structs.replace(ref, other_file_bytes=listed.size_bytes - ref.expert_file_bytes, files=listed.digests)
     return msgspec.structs.replace(ref, digest=download_digest(ref))
@@ -174,6 +171,13 @@ def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, st
 def can_page(model: ModelRef) -> bool:
     """Return whether a model's experts can be paged, so that it may have been shared although it does not fit."""
     return are_experts_large(model.expert_bytes_max, model.expert_bytes_total)
+
+
+def may_download_again(model: ModelRef, network: Network) -> bool:
+    """Return whether a turn may get lost experts from the hub. Absent members get as long as for the loaded model."""
+    hub = hub_access_for(model)
+    absent = network.peers.roster.absent(network.gossip.view.nodes)
+    return hub is not None and all(hub.has_waited_for(record, time.time()) for record in absent)
 
 
 def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
@@ -305,13 +309,9 @@ class Preparer:
         return {"capacity_bytes": capacity_bytes, "disk_bytes": disk_bytes}
 
     def _has_lost_experts(self) -> bool:
-        """Return whether to download experts for a turn. Absent members get as long as for the loaded model."""
         model = self._switch.model
-        hub = hub_access_for(model)
-        if hub is None or not missing_experts(filter(None, self._machine.preparations().values()), model):
-            return False
-        absent = self._network.peers.roster.absent(self._network.gossip.view.nodes)
-        return all(hub.has_waited_for(record, time.time()) for record in absent)
+        is_lacking = missing_experts(filter(None, self._machine.preparations().values()), model)
+        return bool(is_lacking) and may_download_again(model, self._network)
 
     def _require_context(self, offer: MemoryOffer) -> None:
         """Refuse a model that cannot have ``--context``, unless a peer's memory is not known yet."""

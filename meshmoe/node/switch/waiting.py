@@ -23,7 +23,7 @@ from meshmoe.model.store.manifest import read_manifest
 from meshmoe.model.store.unit_names import TRUNK_NAME, expert_files
 from meshmoe.network.network import Network
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.node.switch.preparing import can_page
+from meshmoe.node.switch.preparing import can_page, may_download_again
 from meshmoe.state.paths import store_for
 from meshmoe.status.schema import PeerStatus
 
@@ -119,6 +119,19 @@ def add_turn_needs(peers: Sequence[PeerStatus], models: Sequence[ModelRef], view
             notes = [peer.switch_off_note] if peer.switch_off == "models" else []
             peer.switch_off = "models"
             peer.switch_off_note = "; ".join([*notes, *_describe(peer.turn_needs)])
+
+
+def turn_problem(model: ModelRef, network: Network) -> str:
+    """Return why the running nodes could not give a waiting model its turn, or nothing if that is not known."""
+    views = {node: view for node, view in network.gossip.view.nodes.items() if not view.suspect}
+    nodes = preparations_for(model, views)
+    if nodes is None or (obstacle := obstacle_to(model, nodes, forced=can_page(model))) is None:
+        return ""
+    has_trunk = any(one.has_trunk for one in nodes.values())
+    if obstacle.outcome == Outcome.NO_FILES and has_trunk and may_download_again(model, network):
+        return ""
+    absent = [record.node for record in network.peers.roster.absent(views)]
+    return f"the mesh cannot load the model: {obstacle.text}" + (f"; start {in_words(absent)}" if absent else "")
 
 
 def _lack(model: ModelRef, nodes: Mapping[NodeId, Preparation]) -> str:

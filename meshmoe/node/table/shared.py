@@ -20,6 +20,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival, LastRun
 from meshmoe.node.served_model import ServedModel, leaving_error, switching_error
 from meshmoe.node.switch.commands import SwitchCommands
+from meshmoe.node.switch.disks import Disks
 from meshmoe.node.switch.download_driver import DownloadDriver
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
@@ -61,6 +62,7 @@ class SharedDriver:
         table: The node's models.
         switcher: Takes part in switching the mesh's model.
         downloads: Takes part in downloading a model that no node has.
+        disks: Reports on this node's disk, and deletes what a user has removed everywhere.
         commands: Asks for such switches.
         arrival: Chooses the current model, and finds the mesh.
         network: The node's connections; None until it listens.
@@ -79,7 +81,8 @@ class SharedDriver:
         self.table.mesh = self
         self.switcher = SwitchDriver(settings, self)
         self.downloads = DownloadDriver(settings, self.switcher, self)
-        self.commands = SwitchCommands(settings, self.switcher, self.downloads, self)
+        self.disks = Disks(settings, self.switcher, self.downloads, self)
+        self.commands = SwitchCommands(settings, self.switcher, self.downloads, self.disks, self)
         self.arrival = Arrival(settings, self.switcher, last_run)
         self.network: Network | None = None
         self.source: ModelSource | None = None
@@ -239,6 +242,7 @@ class SharedDriver:
             version = network.gossip.view.version
             self.downloads.follow(network)
             self.switcher.follow(network)
+            self.disks.follow(network)
             self.update()
             if version == network.gossip.view.version:
                 await network.gossip.changes.wait()

@@ -116,7 +116,7 @@ def test_four_nodes_with_small_disks_share_a_model_and_lose_any_one(tmp_path, mo
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
             nodes = await start(mesh, "abcd", 0.37)
-            assert await nodes[0].shared.commands.use(REPO) == (NAME, True)
+            assert await nodes[0].shared.commands.use(REPO) == (REPO, True)
             await all_serve(nodes, model)
             assert {node.model_source.manifest for node in nodes} == {whole.manifest()}
             assert {node.model_source.origin for node in nodes} == {f"{REPO}@{COMMIT}"}
@@ -137,7 +137,7 @@ def test_disks_that_are_too_small_are_refused_before_the_download(tmp_path, mode
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
             a, _ = await start(mesh, "ab", 1.0)
-            with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: the nodes' disks lack \d.* free some"):
+            with pytest.raises(MeshmoeError, match=r"cannot share org/tiny-moe: the nodes' disks lack \d.* free some"):
                 await a.shared.commands.use(REPO)
 
     trio.run(main)
@@ -185,7 +185,7 @@ def test_a_download_that_fails_is_resumed_and_shows_its_progress(tmp_path, model
         nonlocal is_down
         async with open_test_mesh(tmp_path) as mesh:
             nodes = await start(mesh, "ab", 0.6)
-            with pytest.raises(MeshmoeError, match=r"cannot share Tiny-Q4_0: on ., the hub is down"):
+            with pytest.raises(MeshmoeError, match=r"cannot share org/tiny-moe: on ., the hub is down"):
                 await nodes[0].shared.commands.use(REPO)
             is_down = False
             async with trio.open_nursery() as nursery:
@@ -261,8 +261,8 @@ def test_shared_models_take_turns_during_a_download(tmp_path, model, hub, monkey
                 nursery.start_soon(a.shared.commands.use, REPO)
                 await until(lambda: b.shared.downloads.machine.pending)
                 for name in names:
-                    async with b.models.use(await b.models.select(name)) as served:
-                        assert served.name == name
+                    async with b.models.use(await b.models.select(name)):
+                        assert b.model_source.name == name
                     assert b.shared.commands.status().is_download
                 hub.released.set()
             await all_serve([a, b], model)
@@ -299,7 +299,7 @@ def test_a_sleeping_model_wakes_to_download_what_a_lost_node_had(tmp_path, model
             await until(lambda: "wait until the others have downloaded them" in b.status().serving.reason)
             assert len(hub.asked) == asked
             monkeypatch.setattr(availability, "CRASH_WAIT_S", 0.0)
-            async with b.models.use(await b.models.select(NAME), None):
+            async with b.models.use(await b.models.select(REPO), None):
                 await all_serve([b, c], model)
 
     trio.run(main)
@@ -311,7 +311,7 @@ def test_any_node_can_cancel_a_download(tmp_path, model, hub) -> None:
     async def cancel(node: Node) -> None:
         await until(lambda: node.shared.commands.is_preparing)
         assert node.shared.commands.cancel_download("org/other") == ""
-        assert node.shared.commands.cancel_download(REPO) == NAME
+        assert node.shared.commands.cancel_download(REPO) == REPO
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
