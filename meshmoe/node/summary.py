@@ -12,7 +12,7 @@ from meshmoe.node.announcing import shared_slow_paths
 from meshmoe.node.attachment import Host
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
 from meshmoe.node.served_model import ServedModel
-from meshmoe.node.switch.waiting import add_turn_needs
+from meshmoe.node.switch.waiting import add_stored_shares, add_turn_needs
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import rss_bytes
 from meshmoe.status.schema import NodeStatus, ServingStatus
@@ -58,6 +58,7 @@ def status_of(node: Host, problem: MeshmoeError | None, word: str) -> NodeStatus
         elif (dormant := shared.dormant) is not None:
             add_needs(status, network, dormant.availability, dormant.on_disk, {})
         add_turn_needs(status.peers, shared.switcher.ledger.waiting_models, network.gossip.view.nodes)
+        add_stored_shares(status.shared_models, shared.switcher.ledger.waiting_models, network.gossip.view.nodes)
     if status.model is not None and worker is not None and (backend := worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
     for model in status.shared_models:

@@ -502,6 +502,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
         short_name: The name with which it was pulled, if that is another.
         aliases: Its other names: on a hub, and on this machine's disk.
         unloaded_because: Why it is loaded no longer; empty if it is, or never was.
+        stored_shares: While it waits for its turn, the share of its experts that each running node has on its disk.
     """
 
     name: str
@@ -512,6 +513,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
     may_sleep: bool = False
     short_name: str = ""
     aliases: list[str] = []
+    stored_shares: dict[str, float] = {}
     unloaded_because: str = ""
 
 

@@ -124,6 +124,9 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
         table.stored.append(files("org/big:Q4_K_M"))
         route.fulfill(json={"status": "success"})
 
+    def place(route):  # Its memory has been taken since the download began.
+        route.fulfill(json={"model": "org/big", "place": "mesh" if pulled else "here", "text": "Big"})
+
     def switch(route):
         switches.append(route.request.post_data_json)
         route.fulfill(json={"done": True, "model": "org/big"})
@@ -131,7 +134,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     pulled = []
     switches = []
     page = table.page
-    page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "org/big", "place": "mesh", "text": "Big"}))
+    page.route("**/mesh/place", place)
     page.route("**/api/pull", pull)
     page.route("**/api/show", lambda route: route.fulfill(json={"template": "", "capabilities": [], "parameters": ""}))
     page.route("**/mesh/model", switch)
@@ -149,6 +152,96 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     expect(page.locator("#prompt")).to_be_visible()
     assert pulled == [{"model": "hf.co/org/big"}]
     assert switches == [{"name": "org/big", "may_sleep": True}]
+
+
+@pytest.mark.slow
+def test_a_model_that_no_machine_has_is_shared_and_shown_as_the_meshs_download(table):
+    def change(route):
+        changes.append((route.request.method, route.request.post_data_json))
+        if route.request.method == "DELETE":
+            status.switch = replace(status.switch, stage="refused", failure="it was cancelled on a")
+        route.fulfill(json={"done": True, "model": "org/big"})
+
+    changes = []
+    page = table.page
+    status = table.status
+    page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "org/big", "place": "mesh", "text": "Big"}))
+    page.route("**/mesh/model", change)
+    page.get_by_role("link", name="Models").click()
+    page.get_by_label("Any other model").fill("org/big")
+    with page.expect_event("dialog") as question:
+        page.once("dialog", lambda dialog: dialog.dismiss())
+        page.keyboard.press("Enter")
+    assert question.value.message == "Big. Share it with the mesh? Each machine downloads its part."
+    big = card(page, "org/big")
+    expect(actions(big)).to_have_text(["Dismiss", "Download", "Share"])
+    page.once("dialog", lambda dialog: dialog.accept())
+    with page.expect_response("**/mesh/model"):
+        big.get_by_role("button", name="Share").click()
+
+    table.stored.append(files("org/big", "peers", is_complete=False))
+    amounts = {"done_bytes": 1 << 20, "total_bytes": 4 << 20, "is_download": True}
+    status.switch = SwitchStatus(model="org/big", previous="edge-12m", by="b", stage="preparing", **amounts)
+    expect(big.locator(".step")).to_have_text("Each machine downloads its part: 1 MiB of 4 MiB")
+    expect(big.locator(".place")).to_have_text("The mesh is downloading it")
+    expect(actions(big)).to_have_text(["Cancel"])
+    big.get_by_role("button", name="Cancel").click()
+    expect(actions(big)).to_have_text(["Delete", "Resume"])
+    with page.expect_response("**/mesh/model"):
+        big.get_by_role("button", name="Resume").click()
+    expect(page.locator(".card", has_text="org/big")).to_have_count(1)
+    download = ("POST", {"name": "org/big", "may_sleep": True, "download": True})
+    assert changes == [download, ("DELETE", {"name": "org/big"}), download]
+
+
+@pytest.mark.slow
+def test_an_address_of_ollamas_library_means_its_model(table):
+    table.stored.append(files("ollama.com/tiny:1b"))
+    table.page.route("**/api/pull", lambda route: route.fulfill(json={"status": "success"}))
+    table.page.get_by_role("link", name="Models").click()
+    table.page.get_by_label("Any other model").fill("https://ollama.com/library/tiny:1b")
+    with table.page.expect_response("**/api/pull"):
+        table.page.keyboard.press("Enter")
+    expect(table.page.locator("#models-named .card")).to_have_count(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["key", "node"])
+def test_the_cards_go_while_the_page_has_no_status(table, opened, loss):
+    refusal = {"error": {"message": "run `meshmoe open`", "code": "owner_only"}}
+    page = table.page
+    page.get_by_role("link", name="Models").click()
+    expect(card(page, "edge-12m")).to_be_visible()
+    page.route(
+        "**/mesh/status", lambda route: route.abort() if loss == "node" else route.fulfill(status=401, json=refusal)
+    )
+    expect(card(page, "edge-12m")).to_be_hidden()
+    for line in ("#models-note", "#state-text"):
+        expect(page.locator(line)).to_contain_text("run “meshmoe")
+    page.unroute("**/mesh/status")
+    expect(card(page, "edge-12m")).to_be_visible()
+    opened.problems[:] = [text for text in opened.problems if "status of 401" not in text]
+
+
+@pytest.mark.slow
+def test_the_page_explains_parts_shared_weights_faults_and_joining(table):
+    page = table.page
+    status = table.status
+    status.shared_models = [shared("edge-12m", is_current=True), shared("night", is_current=False)]
+    status.shared_models[1].stored_shares = {"a": 0.6, "b": 0.4}
+    status.local_models.append(replace(status.local_models[0], name="mine", node="a", memory_bytes=0, context_tokens=9))
+    status.faults = {"unreachable": 11}
+    status.peers[0].address = "127.0.0.1:7337"
+    page.get_by_role("link", name="Mesh", exact=True).click()
+    expect(page.locator("#mesh-models")).to_contain_text("waiting for its turn · stored: 60 % on a, 40 % on b")
+    expect(page.locator("#machines")).to_contain_text("unreachable 11 (messages not sent because")
+    expect(page.locator("#join")).to_contain_text("meshmoe token new")
+    page.get_by_role("link", name="Models").click()
+    expect(card(page, "mine").locator(".place")).to_contain_text("its weights are loaded on a")
+    stop = card(page, "edge-12m").get_by_role("button", name="Stop sharing")
+    expect(stop).to_be_visible()
+    status.switch = SwitchStatus(model="edge-12m", previous="night", by="b", stage="loading")
+    expect(stop).to_have_count(0)
 
 
 @pytest.mark.slow
@@ -381,7 +474,7 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         assert "secret" not in page.url
         for address in (url, link):  # other browsers, without the secret and with the used one
             other = opened(address)
-            expect(other.locator("#state-text")).to_contain_text("run `meshmoe open`")
+            expect(other.locator("#state-text")).to_contain_text("run “meshmoe open”")
             expect(other.locator("#key-form")).to_be_hidden()
             other.close()
         opened.problems[:] = [text for text in opened.problems if not re.search("status of 40[13]", text)]

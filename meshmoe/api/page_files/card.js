@@ -1,8 +1,8 @@
 // One model in the models view: where it is, whether it is loaded, how it would do on this mesh, and its actions.
 
-import { STAGES, isSwitching, placeOf, setProgress, stepOf } from "./catalog.js";
+import { STAGES, isSwitching, placeOf, setProgress, stageOf, stepOf } from "./catalog.js";
 import { ask, call, errorIn, isUnreachable, lines, post, reason } from "./feed.js";
-import { button, copyText, element, sentence, setText, size, three } from "./format.js";
+import { button, copyText, element, quoted, sentence, setText, size, three } from "./format.js";
 
 const PURPOSES = { embed: "For embeddings, through the API", rerank: "For reranking, through the API" };
 const RETRY_MS = 1000;
@@ -49,7 +49,7 @@ export class Card {
 
   /** Show the progress of a switch to this model that was started elsewhere, or else take that away. */
   followSwitch(change) {
-    if (change) this.showStep(STAGES[change.stage], change.done_bytes, change.total_bytes);
+    if (change) this.showStep(stageOf(change), change.done_bytes, change.total_bytes);
     else if (!this.progress.hidden || this.model.nodes.length) setText(this.step, ""); // "Paused." stays until it is complete
     this.progress.hidden = !change;
   }
@@ -57,6 +57,12 @@ export class Card {
   /** The name by which requests and the chat's menu know the model. */
   get name() {
     return this.model.shared?.name ?? this.model.copies[0]?.name ?? this.model.full_name;
+  }
+
+  /** Whether the mesh is downloading the model in parts, which goes on without the page. */
+  get isMeshDownload() {
+    const { status } = this.view;
+    return this.model.is_switch_target && isSwitching(status) && status.switch.is_download;
   }
 
   async estimate() {
@@ -77,7 +83,8 @@ export class Card {
 
   showActions() {
     const pause = this.isDownloading ? [button("Pause", () => this.running.abort())] : [];
-    const actions = this.running ? pause : this.idleActions();
+    const cancel = this.isMeshDownload && this.view.mayChange ? [button("Cancel", () => this.cancel())] : [];
+    const actions = this.running ? [...pause, ...cancel] : [...cancel, ...this.idleActions()];
     // Equal buttons stay, so that they keep the focus and a click is not lost.
     const labels = (all) => [...all].map((one) => one.textContent).join("\n");
     if (labels(actions) !== labels(this.actions.children)) this.actions.replaceChildren(...actions);
@@ -85,7 +92,8 @@ export class Card {
 
   idleActions() {
     const { state, place, command, kind, shared, copies, can_be_deleted: canBeDeleted, can_be_shared: isSharable } = this.model;
-    const { mayChange, canShare } = this.view;
+    const { mayChange, canShare, hasPeers } = this.view;
+    const isSettled = !isSwitching(this.view.status) || (this.view.status.switch.is_download && !this.isMeshDownload);
     const fits = this.fit?.fits !== false;
     const generates = !(kind in PURPOSES);
     const isShared = Boolean(shared);
@@ -97,9 +105,10 @@ export class Card {
       action(mayChange && canBeDeleted && !isShared, "Delete", () => this.delete()),
       action(place === "named", "Dismiss", () => this.view.dismiss(this)),
       action(mayChange && state === "missing", "Download", () => this.download()),
-      action(mayChange && state === "interrupted", "Resume", () => this.download(), "primary"),
-      action(mayChange && place === "recommended" && (fits || this.fit.fits_here), "Download and use", () => this.download().then(() => this.use()), "primary"),
-      action(mayChange && isShared, "Stop sharing", () => this.stopSharing()),
+      action(mayChange && state === "interrupted", "Resume", () => (place === "peers" ? this.switch(this.model.name, true) : this.download()), "primary"),
+      action(mayChange && state === "missing" && hasPeers && fits, "Share", () => this.share(true)),
+      action(mayChange && place === "recommended" && (fits || this.fit.fits_here), "Download and use", async () => await this.get() && this.use(), "primary"),
+      action(mayChange && isShared && isSettled, "Stop sharing", () => this.stopSharing()),
       action(mayChange && isSharable && fits && canShare, "Share", () => this.share()),
       action(isUsable && !["loaded", "loading"].includes(state), "Load", () => this.load()),
       action(state === "loaded", "Unload", () => this.unload()),
@@ -111,6 +120,7 @@ export class Card {
   async act(work) {
     this.running = new AbortController();
     this.isDownloading = false;
+    this.isCancelled = false;
     setText(this.problem, "");
     let last = "";
     let failure = null;
@@ -118,16 +128,37 @@ export class Card {
       await work();
     } catch (error) {
       if (error.name === "AbortError") last = "Paused.";
-      else failure = error;
+      else if (!this.isCancelled) failure = error;
     }
     await this.view.catalog.refresh(); // what the work has changed is no reason to take its error away
     this.running = null;
     this.progress.hidden = true;
     setText(this.step, last);
-    setText(this.problem, failure ? sentence(reason(failure)).replace(/`([^`]*)`/g, "“$1”") : "");
+    setText(this.problem, failure ? quoted(sentence(reason(failure))) : "");
     this.failedIn = failure && isUnreachable(failure) ? "unreachable" : null;
     this.showActions();
     this.view.arrange();
+  }
+
+  /** Download the model to this machine, or share it if it fits only the mesh and the user agrees. Returns whether that is done. */
+  async get(name = this.model.name) {
+    let found = null;
+    if (this.view.hasPeers && this.model.state === "missing") {
+      this.showStep("Checking whether it fits");
+      const body = { model: name, download: this.model.place !== "recommended" };
+      found = await call("mesh/place", "POST", body).catch(() => null); // the download reports what is wrong
+    }
+    if (found?.place !== "mesh") await this.download(name);
+    else if (confirm(`${found.text}. Share it with the mesh? Each machine downloads its part.`)) await this.switch(name, true);
+    else return false;
+    return true;
+  }
+
+  /** End the mesh's download. The parts stay, so that it can be resumed. */
+  async cancel() {
+    this.isCancelled = true;
+    await call("mesh/model", "DELETE", { name: this.model.full_name }).catch((error) => setText(this.problem, quoted(sentence(reason(error)))));
+    await this.view.catalog.refresh();
   }
 
   /** Download the model. Another tab may be doing that, and a paused download takes the node a moment to end. */
@@ -209,9 +240,10 @@ export class Card {
     await ask("api/delete", { ...post({ model: this.name }), method: "DELETE" });
   }
 
-  async share() {
-    const question = `Share ${this.title.textContent} with the mesh? The other machines copy parts of it, and it becomes everybody’s default model.`;
-    if (confirm(question)) await this.switch(this.name);
+  async share(download = false) {
+    const how = download ? "Each machine downloads its part" : "The other machines copy parts of it";
+    const question = `Share ${this.title.textContent} with the mesh? ${how}, and it becomes everybody’s default model.`;
+    if (confirm(question)) await this.switch(download ? this.model.name : this.name, download);
   }
 
   async stopSharing() {
@@ -220,12 +252,16 @@ export class Card {
     await call("mesh/model", "DELETE", { name: this.name });
   }
 
-  /** Share a model, which sleeps when it is idle. Returns its name in the mesh. */
-  async switch(name) {
+  /** Share a model, which sleeps when it is idle. With `download`, it comes from the hub. Returns its name in the mesh. */
+  async switch(name, download = false) {
     this.showStep(STAGES.checking);
-    for await (const line of this.stream("mesh/model", { name, may_sleep: true })) {
-      if (line.done) return line.model;
-      if (Object.hasOwn(STAGES, line.stage)) this.showStep(STAGES[line.stage], line.done_bytes, line.total_bytes);
+    for await (const line of this.stream("mesh/model", { name, may_sleep: true, ...(download && { download }) })) {
+      if (line.done) {
+        await this.view.catalog.refresh();
+        this.view.dropNames(this);
+        return line.model;
+      }
+      if (Object.hasOwn(STAGES, line.stage)) this.showStep(stageOf(line), line.done_bytes, line.total_bytes);
     }
   }
 

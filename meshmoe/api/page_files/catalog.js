@@ -10,6 +10,12 @@ export const STAGES = { checking: "Checking the files", preparing: "Copying to t
 
 export const isSwitching = (status) => Object.hasOwn(STAGES, status.switch?.stage ?? "");
 
+/** Name the stage of a switch, which begins with a download if no machine has the model. */
+export function stageOf({ stage, is_download: isDownload, is_verifying: isVerifying }) {
+  if (isVerifying) return "Verifying the download";
+  return isDownload ? "Each machine downloads its part" : STAGES[stage];
+}
+
 export class Catalog {
   /** `onChange` is called after each fetch, with whether the mesh has changed since the last one. */
   constructor(onChange) {
@@ -68,10 +74,14 @@ export function placeOf({ state, place, shared, nodes, needs, copies }, ownNode)
   const unavailable = state === "unavailable" && (needs.length ? `unavailable without ${needs.join(", ")}` : "not serving now");
   const loaded = copies.filter(({ memory_bytes: bytes }) => bytes)
     .map(({ node, memory_bytes: bytes }) => `loaded on ${node}, with ${size(bytes)} of memory`);
+  loaded.push(...copies.filter(({ memory_bytes: bytes, context_tokens: tokens }) => tokens && !bytes)
+    .map(({ node }) => `its weights are loaded on ${node}, for another model that has the same`));
   const cause = [shared, ...copies].find((one) => one?.unloaded_because)?.unloaded_because;
   const unloaded = cause && !["loaded", "loading"].includes(state) && `unloaded because ${cause}`;
   if (shared) return ["Shared by the mesh", unavailable || (loaded.length ? "" : SHARED_STATES[state]), ...loaded, unloaded].filter(Boolean).join(" · ");
-  const here = { downloading: "Being downloaded", interrupted: "Partly downloaded" }[state] ?? (place === "peers" && "Parts from when the mesh shared it");
+  const here = place === "peers"
+    ? { downloading: "The mesh is downloading it", interrupted: "Partly downloaded by the mesh" }[state] ?? "Parts from when the mesh shared it"
+    : { downloading: "Being downloaded", interrupted: "Partly downloaded" }[state];
   const holders = nodes.length && `On ${nodes.map((node) => (node === ownNode ? "this machine" : node)).join(", ")}`;
   const words = [here, holders, unavailable, ...loaded, unloaded].filter(Boolean).join(" · ");
   return words.charAt(0).toUpperCase() + words.slice(1);

@@ -34,6 +34,9 @@ export function sentence(text) {
   return /[.?…]$/.test(begun) ? begun : `${begun}.`;
 }
 
+/** Show the node's words with quotation marks around the commands in them. */
+export const quoted = (text) => text.replace(/`([^`]*)`/g, "“$1”");
+
 /** Set an element's text only if it differs, because screen readers announce every assignment. */
 export function setText(shown, text) {
   if (shown.textContent !== text) shown.textContent = text;

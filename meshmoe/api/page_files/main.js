@@ -7,7 +7,7 @@ import { Catalog, isSwitching } from "./catalog.js";
 import { Chat } from "./chat/chat.js";
 import { History } from "./chat/history.js";
 import { follow, isUnreachable, reason } from "./feed.js";
-import { sentence, setText } from "./format.js";
+import { quoted, sentence, setText } from "./format.js";
 import { showMesh } from "./mesh/mesh.js";
 import { Models } from "./models.js";
 
@@ -88,6 +88,7 @@ function showStatus(status) {
 
 function showFailure(error) {
   failure = error;
+  models.lose(error);
   find("key-form").hidden = error.status !== 401 || error.code === "owner_only";
   showState();
   showView();
@@ -107,7 +108,7 @@ function showState() {
   const isLoading = chat.open.progress?.stage === "loading" && latest?.serving.ready;
   const problem = failure && ((failure.status === 401 && linkProblem) || reason(failure));
   const [text, kind] = problem ? [problem, "bad"] : isLoading ? ["loading the model", "warn"] : health(latest);
-  setText(find("state-text"), text);
+  setText(find("state-text"), quoted(text));
   find("state").className = `state ${kind}`;
 }
 

@@ -2,7 +2,7 @@
 
 import { Card } from "./card.js";
 import { call, reason } from "./feed.js";
-import { sentence, setText } from "./format.js";
+import { quoted, sentence, setText } from "./format.js";
 
 const PASTED_COMMAND = /^(ollama|meshmoe)\s+(run|pull)\s+/; // the pages of models offer such a line to copy
 const WITHOUT_PERMISSION = "This page may not download, share or delete models, so it shows the commands to run on the node's machine. "
@@ -21,6 +21,8 @@ export class Models {
       this.getNamed(this.typedName());
     });
     this.note = find("models-note");
+    this.all = find("models-all");
+    this.lost = null; // why the node has sent no status
     this.onChosen = onChosen;
     this.catalog = catalog;
     this.cards = []; // one for each row of the catalog
@@ -36,6 +38,11 @@ export class Models {
     return Boolean(this.status.model) || this.status.peers.length > 1;
   }
 
+  /** Whether other nodes run, which would take parts of a download. */
+  get hasPeers() {
+    return this.status.peers.some(({ is_self: isSelf, state }) => !isSelf && state === "alive");
+  }
+
   get mayChange() {
     return this.catalog.mayChange;
   }
@@ -43,6 +50,14 @@ export class Models {
   /** Take a status. The cards follow it even while another view is shown, because a download may be running. */
   take(status) {
     this.status = status;
+    if (this.lost) this.catalog.forget();
+    this.lost = null;
+    this.arrange();
+  }
+
+  /** Take the cards away until the next status, because their states and their buttons would be untrue. */
+  lose(error) {
+    this.lost = error;
     this.arrange();
   }
 
@@ -66,8 +81,10 @@ export class Models {
 
   /** Give each row its card. A name that the user has asked for keeps its card, whichever row it has come to mean. */
   arrange() {
-    const { rows, failure } = this.catalog;
-    if (failure) setText(this.note, sentence(reason(failure)));
+    const { rows } = this.catalog;
+    const failure = this.lost ?? this.catalog.failure;
+    this.all.hidden = Boolean(failure);
+    if (failure) setText(this.note, quoted(sentence(reason(failure))));
     if (!rows || !this.status || failure) return;
     setText(this.note, this.mayChange ? "" : WITHOUT_PERMISSION);
     this.form.hidden = !this.mayChange;
@@ -109,8 +126,7 @@ export class Models {
     card?.item.scrollIntoView({ block: "nearest" });
     if (!card || card.running) return;
     card.act(async () => {
-      await card.download(name);
-      if (this.typedName() === name) this.form.reset();
+      if (await card.get(name) && this.typedName() === name) this.form.reset();
     });
   }
 

@@ -30,6 +30,10 @@ _BRANCH_PAGE = re.compile(r"(?<=\w)/tree/([\w.-]+)/?\Z")
 """The end of the address under which the hub shows a model's files."""
 
 
+_OLLAMA_PAGE = re.compile(r"\Ahttps?://(?:www\.)?(?=ollama\.com/)|/\Z", re.IGNORECASE)
+"""What the address of a model's page at Ollama has beyond its name."""
+
+
 class DownloadProgress(msgspec.Struct, frozen=True):
     """One line of ``meshmoe pull --json``."""
 
@@ -40,7 +44,7 @@ class DownloadProgress(msgspec.Struct, frozen=True):
 
 def pullable_name(text: str) -> HubName | None:
     """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` or a name of Ollama's. Returns None for anything else."""
-    name = _BRANCH_PAGE.sub(r"@\1", without_host(text))
+    name = _BRANCH_PAGE.sub(r"@\1", _OLLAMA_PAGE.sub("", without_host(text)))
     with suppress(CheckpointError):
         if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name):
             return name_to_pull(name)

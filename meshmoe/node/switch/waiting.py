@@ -25,7 +25,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import can_page, may_download_again
 from meshmoe.state.paths import store_for
-from meshmoe.status.schema import PeerStatus
+from meshmoe.status.schema import PeerStatus, SharedModelStatus
 
 _SURVEY_S = 30.0
 """The interval at which the disk is searched again, because a user may delete files at any time."""
@@ -119,6 +119,15 @@ def add_turn_needs(peers: Sequence[PeerStatus], models: Sequence[ModelRef], view
             notes = [peer.switch_off_note] if peer.switch_off == "models" else []
             peer.switch_off = "models"
             peer.switch_off_note = "; ".join([*notes, *_describe(peer.turn_needs)])
+
+
+def add_stored_shares(shared: Sequence[SharedModelStatus], models: Sequence[ModelRef], views: Views) -> None:
+    """Record how much of each waiting model the nodes have."""
+    counts = {model.digest: model.experts for model in models}
+    for status in [one for one in shared if one.digest in counts]:
+        entries = {node: view.waiting and view.waiting.of(status.digest) for node, view in sorted(views.items())}
+        stored = {node: int.from_bytes(entry.stored).bit_count() for node, entry in entries.items() if entry}
+        status.stored_shares = {node: round(count / counts[status.digest], 4) for node, count in stored.items()}
 
 
 def turn_problem(model: ModelRef, network: Network) -> str:

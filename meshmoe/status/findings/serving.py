@@ -9,6 +9,23 @@ from meshmoe.core.units import format_duration, format_size, plural
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.status.schema import FindingStatus, NodeStatus, SwitchStatus
 
+_FAULTS = {
+    "unreachable": "messages not sent because the peer was not connected, as while it starts or stops",
+    "queue_full": "messages dropped because the link was congested",
+    "call_timeouts": "calls that a peer did not answer in time",
+    "late_replies": "answers that came after their call had been given up",
+    "bulk_busy": "requests for weights that this node was too busy for",
+    "bulk_unsent": "weights that could not be sent",
+    "bad_message": "invalid messages from peers",
+    "unexpected_message": "messages that this node could not use",
+    "not_admitted": "messages from nodes that are not members",
+    "cut_off": "peers that were disconnected for invalid messages",
+    "handler_failed": "errors in this node, which its log has",
+    "custody_inbox_full": "messages dropped because this node was busy",
+    "exchange_inbox_full": "messages dropped because this node was busy",
+}
+"""What the counters of faults count."""
+
 
 def serving_findings(status: NodeStatus) -> Iterator[FindingStatus]:
     """Yield the node's warnings, and describe a switch of the model, waits, standby copies, groups and faults."""
@@ -98,7 +115,8 @@ def _groups(status: NodeStatus, groups: GroupsStatus) -> Iterator[FindingStatus]
 
 
 def _faults(faults: dict[str, int]) -> str:
-    text = f"since the start: {', '.join(f'{name} {count}' for name, count in faults.items())}"
+    counts = [f"{name} {count}" + (f" ({_FAULTS[name]})" if name in _FAULTS else "") for name, count in faults.items()]
+    text = f"since the start: {', '.join(counts)}"
     if any("version" in name for name in faults):
         text += "; nodes with another protocol version are connecting: upgrade them, or this node"
     return text

@@ -71,9 +71,7 @@ export function showMesh(reported, rows, isLost) {
   heat.show(status, picked);
   showMoves(find("moving"), status);
   showFindings(find("placement"), details.filter(({ topic }) => PLACEMENT_TOPICS.has(topic)));
-  const own = status.peers.find((peer) => peer.is_self);
-  const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
-  find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
+  setText(find("join"), isLost ? "" : "To add a machine, run “meshmoe token new” on this one.");
 }
 
 /** Show the progress of a switch of models. While it lasts, mesh.css hides the lines that describe a settled mesh. */

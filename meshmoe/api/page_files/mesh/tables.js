@@ -1,7 +1,7 @@
 // The tables of nodes and models, and the lists of findings and of running expert transfers.
 
 import { placeOf } from "../catalog.js";
-import { GONE, duration, element, partWord, percent, rate, setText, size } from "../format.js";
+import { GONE, duration, element, partWord, percent, quoted, rate, setText, size } from "../format.js";
 
 const WORDS = { alive: "word-good", suspect: "word-warn", joining: "word-warn", leaving: "word-warn", dead: "word-bad", left: "" };
 
@@ -57,9 +57,6 @@ function switchOff(peer) {
 
 const LEVELS = { info: "", warning: "word-warn", error: "word-bad" };
 
-/** Show the node's words (meshmoe/status/findings), with quotation marks around the commands in them. */
-export const quoted = (text) => text.replace(/`([^`]*)`/g, "“$1”");
-
 export function showHealth(line, { text, level }) {
   setText(line, `The mesh is ${quoted(text)}.`);
   line.className = `health settled ${LEVELS[level]}`;
@@ -82,10 +79,16 @@ export function showModels(region, rows, ownNode) {
   region.querySelector("tbody").replaceChildren(...models.map((model) => element("tr", { children: [
     element("td", { text: model.name }),
     element("td", { text: PURPOSES[model.kind] ?? "–" }),
-    element("td", { text: placeOf(model, ownNode), className: model.state === "unavailable" ? "place word-bad" : "place" }),
+    element("td", { text: placeOf(model, ownNode) + partsOf(model), className: model.state === "unavailable" ? "place word-bad" : "place" }),
     element("td", { text: model.size_bytes ? size(model.size_bytes) : "–", className: "number" }),
   ] })));
   labelCells(region.querySelector("tbody"));
+}
+
+/** Say how much of a shared model that is not loaded each node has on its disk. */
+function partsOf({ shared }) {
+  const parts = Object.entries(shared?.stored_shares ?? {}).map(([node, share]) => `${percent(share)} on ${node}`);
+  return parts.length ? ` · stored: ${parts.join(", ")}` : "";
 }
 
 /** Describe the experts that a node holds now, on its disk if the model sleeps. Those being loaded are among the transfers. */
