@@ -34,6 +34,7 @@ class StandInMesh:
         self.table = TableDriver.of(settings)
         history = ModelHistory()
         self.switcher = SimpleNamespace(ledger=history.ledger, files=SimpleNamespace(history=history))
+        self.disks = SimpleNamespace(wake=lambda: None)
 
     @property
     def model_name(self) -> str:

@@ -10,6 +10,7 @@
 - Repeat the command to resume an interrupted download. An update needs disk space for the files that changed, and
   replaces the old revision only when it is complete. A revision that a mesh depends on is kept beside the new one, as
   ``OWNER/NAME@COMMIT``, until you delete it. In a directory that you have chosen, such an update is refused.
+- Every file is checked against the publisher's digest, whether it arrives whole (`resuming`) or in parts (`verifying`).
 - A mesh downloads each expert about once, and again only if no node has it any more. ``HF_HUB_OFFLINE=1`` turns the hub
   off.
 - ``$HTTPS_PROXY`` and ``$ALL_PROXY`` set an HTTP or SOCKS 5 proxy, ``$HF_ENDPOINT`` selects another hub, and

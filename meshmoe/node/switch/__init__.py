@@ -1,6 +1,7 @@
 """Carries out model switches on a node. `meshmoe.mesh.switching` has the protocol.
 
 `commands` asks for a switch, `driver` takes part in it, and `files` knows what the node has of each model.
+`download_driver` takes part in a download, and `disks` deletes what a user has removed on all machines.
 
 The stages, which the command and the status show:
 

@@ -59,7 +59,7 @@ def test_something_else_listens_there(fails: Fails, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        line = fails("--peer", word_for(port), code=5)
+        line = fails("--insecure", "--peer", f"127.0.0.1:{port}", code=5)
     assert line.startswith(f"cannot join: 127.0.0.1:{port} takes connections, but no node answered within 1 s: is it")
 
 
@@ -83,7 +83,7 @@ def test_the_port_of_another_lane(fails: Fails, mesh: Mesh, monkeypatch: pytest.
     monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.0)
     network = mesh.nodes[0].network
     assert network is not None
-    line = fails("--peer", word_for(network.endpoints.data_port), code=5)
+    line = fails("--insecure", "--peer", f"127.0.0.1:{network.endpoints.data_port}", code=5)
     assert "is it the control port of a node" in line
 
 
