@@ -13,12 +13,8 @@ read once. Prefill uses tiles of 64 rows (``prefill.h``).
 Recurrent layers (``recurrent.h``) prefill token by token, with the state in registers. The usual chunked form would use
 tensor cores, but its bits depend on where chunks begin, so decoding could not give the same bits as prefill.
 
-Hyper-connections (``streams.h``) keep a token's streams on the GPU, in the CPU's layout, so the CPU can finish a layer
-whose experts are on other nodes. Qwen3.8-Flash-Next's n-gram table stays on disk: the host looks up a pass's rows and
-uploads them with it.
-
-Inkling 2's attention residuals (``streams.h``) have the CPU's layout too. After experts on other nodes, its layers
-return to the GPU for their last convolution, whose state is there.
+Hyper-connections and Inkling 2's attention residuals (``streams.h``) have the CPU's layout on the GPU.
+Qwen3.8-Flash-Next's n-gram table stays on disk: the host looks up a pass's rows and uploads them with it.
 
 Sampling stays on the CPU, where grammars and penalties are. It skips most of the vocabulary, so it needs no kernel.
 Only draft tokens are sampled on the GPU (``drafts/``), so that the steps of a draft need not wait for the host.
@@ -110,7 +106,7 @@ class OffloadMeasures(Structure):
 
     _fields_ = (
         *((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")),
-        *((name, c_int64) for name in ("arrived", "refused_stages")),
+        *((name, c_int64) for name in ("arrived", "refused_stages", "cpu_pairs")),
     )
 
 
@@ -313,11 +309,21 @@ class GpuModel:
         self._check()
         return int(done)
 
-    def join(self, workspace: Structure, layer: int) -> int:
-        """Run ``meshmoe_join`` for a layer whose state is on the GPU. Raises `GpuError`."""
-        done = int(library().meshmoe_gpu_join(self.address, byref(workspace), layer))
-        self._check()
-        return done
+    def hold(self, workspace: Structure) -> bool:
+        """Keep a pass that `run` has just paused for remote experts. Returns whether the workspace holds one.
+
+        The next `run` for this workspace resumes it, unless `release` comes first.
+        """
+        return bool(locked_library().meshmoe_gpu_hold(self.address, byref(workspace)))
+
+    def compute_offloaded(self, workspace: Structure, layer: int) -> bool:
+        """Compute a held pass's experts that are only in RAM. Returns False if memory runs out."""
+        return bool(library().meshmoe_gpu_experts(self.address, byref(workspace), layer))
+
+    def release(self, workspace: Structure) -> None:
+        """Give up a workspace's paused pass, if there is one."""
+        if self._free.alive:
+            locked_library().meshmoe_gpu_release(self.address, byref(workspace))
 
     def serve(self, workspace: Structure, layer: int, told: Iterable[object]) -> int:
         """Run ``meshmoe_serve`` on the GPU with ``told`` as its last arguments. Raises `GpuError`."""

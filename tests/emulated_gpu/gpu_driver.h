@@ -21,7 +21,7 @@ int64_t emulated_launches; /* number of kernel launches, with those in graphs */
 int64_t emulated_replays;  /* number of graph launches */
 int64_t emulated_replayed; /* number of kernel launches in graphs */
 int64_t emulated_copies;   /* number of copies between the host and the GPU, besides those by kernels */
-int64_t emulated_waits;    /* how often the host has waited for the GPU */
+int64_t emulated_waits;    /* how often the host has waited for the GPU, besides `emulated_event_waits` */
 int64_t emulated_sent;     /* uploads that contained the first bytes of `emulated_watched` */
 const void *emulated_watched;
 int64_t emulated_event_waits; /* waits for the default event, which announces a layer's routing */
@@ -243,7 +243,7 @@ int cuEventRecord(void *handle, void *stream) {
 }
 int cuEventSynchronize(void *handle) {
     Guard guard(one_at_a_time);
-    emulated_waits++;
+    emulated_waits += handle != nullptr;
     emulated_event_waits += !handle;
     /* The default event is recorded on stream 0, and the host waits for the others only after uploads. */
     run_until(handle ? 1 : 0, [&] { return *event_of(handle).mark; });

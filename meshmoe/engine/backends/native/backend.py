@@ -389,6 +389,7 @@ class NativeBatch(Batch):
             self._engine.recover(error)
         finally:
             workspace.stop = self._job.stop
+            self._release()
             for one in sequences:
                 one.truncate(one.length)  # drops what a failed pass reserved
             if passes:
@@ -516,17 +517,14 @@ class NativeBatch(Batch):
         return self._engine.threads.run_pass(run, self.workspace.count, (id(self._model), begin), end)
 
     def _complete(self, at: int) -> int:
-        """Finish a layer that needs experts from peers. Returns the index of the next layer."""
+        """Get the outputs of a layer that needs experts from peers. Returns the layer at which the pass goes on."""
         self._lacked = True
         self.computed_s += self._missing.compute(at, self._chosen_view[self._model.moe[at]])
         self._check_memory()
-        residents = self._engine.residents
-        try:
-            if not residents.join(self.workspace, at):
-                raise MemoryError
-        except GpuError as error:
-            self._engine.recover(error)
-        return int(locked_library().meshmoe_next_layer(byref(residents.model), byref(self.workspace), at))
+        return self._engine.residents.join(self.workspace, at)
+
+    def _release(self) -> None:
+        self._engine.residents.release(self.workspace)
 
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
         self._between()[rows] = hidden.float().numpy()

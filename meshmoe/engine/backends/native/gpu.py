@@ -55,6 +55,7 @@ from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import Device, GpuError, GpuUse
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import identity_of
 from meshmoe.native.library import WorkspaceTable, library
 from meshmoe.native.matrix import Matrix
@@ -220,11 +221,27 @@ class GpuResidentExperts(ResidentExperts):
             self._update_loan_rows()
         return begin
 
+    def hold(self, workspace: WorkspaceTable) -> None:
+        """See `ResidentExperts.hold`."""
+        self._holder(workspace)
+
+    def _holder(self, workspace: WorkspaceTable) -> GpuModel | None:
+        """Return the GPU that keeps a paused pass. There is none if the CPU has begun the layer, as for an image."""
+        return next((one.gpu for one in self.gpus if one.gpu.hold(workspace)), None)
+
+    def release(self, workspace: WorkspaceTable) -> None:
+        """See `ResidentExperts.release`."""
+        for one in self.gpus:
+            one.gpu.release(workspace)
+
+    def compute_resident(self, workspace: WorkspaceTable, layer: int) -> bool:
+        """See `ResidentExperts.compute_resident`."""
+        gpu = self._holder(workspace)
+        return super().compute_resident(workspace, layer) if gpu is None else gpu.compute_offloaded(workspace, layer)
+
     def join(self, workspace: WorkspaceTable, layer: int) -> int:
-        """See `ResidentExperts.join`."""
-        one = next(one for one in self.gpus if layer in one.layers)
-        with blame(one.device):
-            return one.gpu.join(workspace, layer)
+        """See `ResidentExperts.join`. A GPU adds the outputs in its next run, together with the following layers."""
+        return super().join(workspace, layer) if self._holder(workspace) is None else layer
 
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
         """See `ResidentExperts.serve`."""

@@ -19,7 +19,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
-from meshmoe.native.library import LayerTable, ModelTable, WorkspaceTable, library
+from meshmoe.native.library import LayerTable, ModelTable, WorkspaceTable, library, locked_library
 
 
 class ResidentExperts:
@@ -173,10 +173,26 @@ class ResidentExperts:
         """The C function behind `run`, and the address of its first argument."""
         return cast(library().meshmoe_run, c_void_p), addressof(self.model)
 
+    def hold(self, workspace: WorkspaceTable) -> None:
+        """Keep a pass that `run` has just paused for remote experts, while other work runs. `release` ends that."""
+
+    def release(self, workspace: WorkspaceTable) -> None:
+        """Give up a workspace's paused pass, if there is one."""
+
+    def compute_resident(self, workspace: WorkspaceTable, layer: int) -> bool:
+        """Compute the resident experts that a paused pass still needs. Returns False if memory runs out."""
+        return int(library().meshmoe_experts(byref(self.model), byref(workspace), layer)) >= 0
+
     def join(self, workspace: WorkspaceTable, layer: int) -> int:
-        """Finish a layer whose experts' outputs are in place: see ``meshmoe_join``."""
+        """Go on with a paused pass whose experts' outputs are in place. Returns the layer at which `run` continues.
+
+        Raises:
+            MemoryError: Memory has run out.
+        """
         self._use.resume(layer)
-        return int(library().meshmoe_join(byref(self.model), byref(workspace), layer))
+        if not library().meshmoe_join(byref(self.model), byref(workspace), layer):
+            raise MemoryError
+        return int(locked_library().meshmoe_next_layer(byref(self.model), byref(workspace), layer))
 
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
         """Compute experts for a peer. `told` holds the last arguments of ``meshmoe_serve``."""

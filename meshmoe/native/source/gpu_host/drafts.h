@@ -132,7 +132,7 @@ void meshmoe_gpu_draft(Gpu *c, const Gpu *served, const Drafter *d, const Draft 
             mixer_gpu(c, c->layers, &b, 0);
             break;
         }
-        forward_layers(c, &b, d->first_layer, m->layer_count, wanted, 1, 0, 0);
+        forward_layers(c, &b, d->first_layer, m->layer_count, wanted, 1, 0);
         const int later = step - (draft->steps - draft->draws);
         if (later >= 0) {
             draw_draft_gpu(c, d, draft->sampling, later, drawn + later, confidences + later);

@@ -13,13 +13,13 @@
  *     layer.h     launches the router, the experts and their sum
  *     offload/    stores experts in GPU memory, uploads them, and streams or computes those that are only in RAM
  *     forward.h   launches the layers of a pass, directly or as graphs
- *     remote.h    finishes a layer for which peers have computed experts, and computes experts for peers
+ *     remote.h    computes experts for peers
  *     drafts.h    runs an MTP layer or an assistant with the functions of this file
  *     encoder.h   runs the layers of a vision encoder or an embedding model
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
  *
- * Between calls, a batch's activations are all in host memory. Batches can therefore take turns, and the CPU can take
- * over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,
+ * Between layers, a batch's activations can return to host memory. Batches can therefore take turns, and the CPU can
+ * take over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,
  * concurrently. */
 #pragma once
 #include "gpu_host/forward.h"
@@ -327,9 +327,6 @@ static const int32_t *send_rows_and(Gpu *c, const Workspace *b, int begin, int e
     }
     parallel_copy(b->threads, staged + x_at, x.host, x.bytes);
     transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, bytes}, {AT(void, x.use), staged + x_at, x.bytes}}});
-    if (b->visit) {
-        SEND(LAYER_INPUTS, b->layer_inputs, previous_sums_bytes(c->model, rows));
-    }
     return (const int32_t *)(uintptr_t)(there + (uint64_t)wanted_at);
 }
 /* Upload the rows and hidden states of a pass that begins while the GPU is idle. */
@@ -383,25 +380,17 @@ static void keep_routing(const Model *m, Workspace *b, int at, const uint8_t *ch
         memcpy(b->chosen + m->layers[at].moe * picks, chosen + 4 * m->layers[at].moe * picks, 4 * (size_t)picks);
     }
 }
-/* The GPU version of meshmoe_run. If a part of the trunk is missing, it does nothing, and reports a lack of memory. */
-int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
-    enum { NO_MEMORY = -1000000 };
-    fit_threads(b->threads, b->count);
+/* Upload all that a pass reads. Returns the GPU address of the list of rows that need logits. */
+static const int32_t *begin_pass(Gpu *c, Workspace *b, int begin, int end) {
     const Model *m = c->model;
     const int rows = b->count;
-    const int64_t stride = padded(m->hidden);
-    const int64_t picks = (int64_t)rows * m->top_k;
-    const int64_t x_bytes = 4 * rows * stride;
-    const int64_t moe_bytes = 4 * picks * b->moe_layers;
-    int count = 0;
-    for (int r = 0; r < rows && end == m->layer_count; r++) {
-        count += b->rows[r].wants_logits != 0;
+    TRY(take_free_pass(c) ? 0 : -1);
+    if (c->error) {
+        return 0;
     }
-    if (!has_trunk(c, begin, end, count)) {
-        return NO_MEMORY;
-    }
-    const int64_t logit_bytes = 4 * count * padded(m->head.outputs);
-    TRY(c->driver.enter(c->driver.context));
+    c->pass->begin = begin;
+    c->pass->end = end;
+    c->pass->first_visit = b->visit;
     if (begin == 0) {
         parallel_for(b->threads, embed_rows, &(LayerContext){m, 0, b, 0, 0}, rows);
         begin_streams(m, b);
@@ -414,42 +403,74 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         send_replayed(c, b);
     }
     const int32_t *wanted = send_rows(c, b, begin, end);
+    if (b->visit && !c->error) {
+        SEND(LAYER_INPUTS, b->layer_inputs, previous_sums_bytes(m, rows));
+    }
     if (m->layer_embedding.outputs) {
         const int64_t bytes = 4 * layer_inputs_at(m, rows, m->layer_count);
         room_for_use(c, LAYER_INPUTS, bytes);
         SEND(LAYER_INPUTS, b->layer_inputs, bytes);
     }
-    Between x = between_of(m, b->x, b->streams, rows);
-    uint8_t *back = pinned(c, STAGED_BACK, x.bytes + x.weights_bytes + x_bytes + moe_bytes + logit_bytes + 8 * picks);
-    uint8_t *x_back = back;
-    uint8_t *chosen_back = x_back + x.bytes + x.weights_bytes;
-    uint8_t *logits_back = chosen_back + moe_bytes;
-    uint8_t *layer_back = logits_back + logit_bytes;
-    int64_t picks_bytes = b->picks_known ? picks_between(m, b, begin) : 0;
+    const int64_t picks_bytes = b->picks_known ? picks_between(m, b, begin) : 0;
     room_for_use(c, PICKED, picks_bytes);
     if (picks_bytes) {
         SEND(PICKED, b->topk_indices, picks_bytes);
     }
     c->picks_gpu = 0;
-    const int first_visit = b->visit;
-    int found = forward_with_graph(c, b, begin, end, wanted, count, layer_back);
-    const int args = found == m->layer_count && count;
-    const int at = found < 0 ? -1 - found : found;
-    if (found < 0) { /* the CPU finishes this layer */
-        x.use = x.use == IN_X ? RESIDUAL : x.use;
-        x.bytes += x.weights_bytes;
+    return wanted;
+}
+/* Like begin_pass(), for one that has paused in layer `at`. The workspace has the outputs that the GPU lacks. The rows are
+ * uploaded again, because KV blocks may have moved. */
+static const int32_t *resume_pass(Gpu *c, Workspace *b, Pass *pass, int at, int end) {
+    switch_pass(c, pass);
+    pass->holder = 0;
+    c->picks_gpu = pass->picks_gpu;
+    reserve_gpu(c, b->count);
+    update_tables(c);
+    const int32_t *wanted = send_rows_and(c, b, pass->begin, end, (Between){0}, &(int64_t){0});
+    send_outputs(c, b, at);
+    return wanted;
+}
+/* The GPU version of meshmoe_run. If a part of the trunk is missing, it does nothing, and reports a lack of memory.
+ *
+ * If it returns -1 - layer, the workspace has only that layer's routing and its experts' input. The caller then calls
+ * meshmoe_gpu_hold() and meshmoe_gpu_experts(), stores the remote outputs, and runs from that layer again. */
+int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
+    enum { NO_MEMORY = -1000000 };
+    fit_threads(b->threads, b->count);
+    Pass *paused = held_pass(c, b);
+    end = paused ? least_of_two(end, paused->end) : end;
+    const Model *m = c->model;
+    const int rows = b->count;
+    const int64_t moe_bytes = 4 * (int64_t)rows * m->top_k * b->moe_layers;
+    int count = 0;
+    for (int r = 0; r < rows && end == m->layer_count; r++) {
+        count += b->rows[r].wants_logits != 0;
     }
+    if (!has_trunk(c, begin, end, count)) {
+        return NO_MEMORY;
+    }
+    const int64_t logit_bytes = 4 * count * padded(m->head.outputs);
+    TRY(c->driver.enter(c->driver.context));
+    const int32_t *wanted = paused ? resume_pass(c, b, paused, begin, end) : begin_pass(c, b, begin, end);
+    if (c->error) {
+        TRY(c->driver.wait(c->driver.stream));
+        return NO_MEMORY;
+    }
+    Between x = between_of(m, b->x, b->streams, rows);
+    uint8_t *x_back = pinned(c, STAGED_BACK, x.bytes + moe_bytes + logit_bytes);
+    uint8_t *chosen_back = x_back + x.bytes;
+    uint8_t *logits_back = chosen_back + moe_bytes;
+    const int found = forward_with_graph(c, b, begin, end, wanted, count);
+    if (found < 0) {
+        return found;
+    }
+    const int args = found == m->layer_count && count;
     transfer(c, 0,
              (GpuCopies){{{x_back, AT(void, x.use), x.bytes},
                           {chosen_back, AT(void, CHOSEN), moe_bytes},
                           {logits_back, AT(void, LOGITS), args ? logit_bytes : 0}}});
-    if (found < 0) {
-        FETCH(layer_back, WEIGHTS, 0, 4 * picks);
-    }
-    if (found < 0 && reads_own(m, m->layers + at)) {
-        FETCH(b->spare, NORMED, 0, x_bytes);
-    }
-    picks_bytes = picks_between(m, b, found < 0 ? at + 1 : at);
+    const int64_t picks_bytes = picks_between(m, b, found);
     b->picks_known = picks_bytes != 0;
     if (picks_bytes) {
         FETCH(b->topk_indices, PICKED, 0, picks_bytes);
@@ -457,20 +478,18 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     fetch_previous_sums(c, b);
     pump_uploads(c);
     TRY(c->driver.wait(c->driver.stream));
+    c->is_unsettled = 0;
     if (c->error) {
         return NO_MEMORY;
     }
     parallel_copy(b->threads, x.host, x_back, x.bytes);
-    for (int i = begin, visit = first_visit; i != at || visit != b->visit; i = next_layer(m, i, visit)) {
+    for (int i = c->pass->begin, visit = c->pass->first_visit; i != found || visit != b->visit;
+         i = next_layer(m, i, visit)) {
         keep_routing(m, b, i, chosen_back); /* that of other layers stays unchanged */
         visit = next_visit(m, i, visit);
     }
     if (args) {
         parallel_copy(count > 1 ? b->threads : 0, b->logits, logits_back, logit_bytes);
-    }
-    if (found < 0) {
-        keep_routing(m, b, at, chosen_back);
-        memcpy(b->weights, layer_back, 4 * (size_t)picks);
     }
     return found;
 }

@@ -78,7 +78,7 @@ static int try_pinning(Gpu *c, int use, int64_t bytes, int64_t wanted) {
         TRY(c->driver.wait(c->driver.stream));
         c->driver.unpin(c->staged[use]);
     }
-    c->memory += use == STAGED_BACK; /* graphs have its address */
+    c->memory += use == STAGED_ROUTING; /* graphs have its address */
     int error = c->driver.pin((void **)&c->staged[use], (size_t)wanted, 0);
     if (error && wanted > bytes) {
         wanted = bytes;
@@ -127,7 +127,7 @@ static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
     int64_t most = 0;
     for (int i = 0; i < COPIES && !c->error; i++) {
         const size_t bytes = (size_t)copies.of[i].bytes;
-        if (bytes > KERNEL_BYTES_MAX) {
+        if (bytes > KERNEL_BYTES_MAX && c->graph_use == LAUNCHING) { /* graphs hold only kernels */
             TRY(to_gpu
                     ? c->driver.send((uint64_t)(uintptr_t)copies.of[i].to, copies.of[i].from, bytes, c->driver.stream)
                     : c->driver.fetch(copies.of[i].to, (uint64_t)(uintptr_t)copies.of[i].from, bytes,

@@ -169,12 +169,22 @@ static void router_gpu(Gpu *c, int at, int rows) {
     }
 }
 
-/* Plan the tiles for `rows` routed rows, given upper bounds on the number of (row, expert) pairs and of distinct
- * experts. */
-static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
-    const Layer *l = c->model->layers + at;
-    const Expert *e = c->forms + at;
-    const int top_k = c->model->top_k;
+/* The (row, expert) pairs of layer `at`, in GPU memory. */
+typedef struct {
+    int at;
+    int rows;
+    int count;
+    int32_t *chosen;     /* [count]: each pair's expert, or -1 */
+    const int32_t *from; /* [count]: each pair's row; null if every row has top k pairs in turn */
+} LayerPairs;
+static LayerPairs routed_pairs(const Gpu *c, int at, int rows) {
+    const int count = rows * c->model->top_k;
+    return (LayerPairs){at, rows, count, AT(int32_t, CHOSEN) + (int64_t)c->model->layers[at].moe * count, 0};
+}
+/* Plan the tiles for some of a layer's pairs, given upper bounds on their number and on that of distinct experts. */
+static GpuTiling tiling_of(Gpu *c, LayerPairs of, int pairs, int experts) {
+    const Expert *e = c->forms + of.at;
+    const int rows = of.rows;
     /* Few experts get more rows than this. */
     const int each = must_take_large_tiles(c, rows) ? rows : least_of_two(rows, divide_up(2 * pairs, experts));
     const int64_t panels = (int64_t)experts * panels_of(e->down.outputs);
@@ -185,12 +195,13 @@ static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
     const int count = least_of_two(pairs, experts + greater_of(0, pairs - experts) / size);
     room_for_use(c, TILES, count * ((int64_t)sizeof(GpuTile) + 8 * size));
     int32_t *from = (int32_t *)(void *)(AT(GpuTile, TILES) + count);
-    return (GpuTiling){.experts = (const GpuExpert *)(uintptr_t)c->tables[at],
-                       .chosen = AT(int32_t, CHOSEN) + (int64_t)l->moe * rows * top_k,
+    return (GpuTiling){.experts = (const GpuExpert *)(uintptr_t)c->tables[of.at],
+                       .chosen = of.chosen,
+                       .rows = of.from,
                        .to = {AT(GpuTile, TILES), from, from + count * size, count, size},
-                       .expert_count = l->expert_count,
-                       .pairs = rows * top_k,
-                       .top_k = top_k};
+                       .expert_count = c->model->layers[of.at].expert_count,
+                       .pairs = of.count,
+                       .top_k = c->model->top_k};
 }
 /* Select each row's experts from the router's scores, and sort the rows into tiles for the experts on this GPU. */
 static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
@@ -203,7 +214,7 @@ static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
                           AT(float, WEIGHTS),
                           padded(l->expert_count),
                           routing_of(m, c->layers + at),
-                          tiling_of(c, at, rows, rows * m->top_k, l->expert_count),
+                          tiling_of(c, routed_pairs(c, at, rows), rows * m->top_k, l->expert_count),
                           rows};
     const int64_t row_bytes = 4 * route_floats(l->expert_count, m->top_k);
     const int fitting_rows = (int)((c->driver.shared_bytes - TILING_SMEM_BYTES) / row_bytes);

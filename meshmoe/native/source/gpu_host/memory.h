@@ -67,10 +67,16 @@ enum {
     USES = PACKED + PRODUCTS
 };
 
+/* Those that a pass still needs when it has launched a layer's experts: see offload/passes.h. */
+static const int OWN_BUFFERS[] = {RESIDUAL, OUTPUTS,      DENSE,  SHARE,  WEIGHTS, CHOSEN,
+                                  STREAMS,  LAYER_INPUTS, PICKED, NGRAMS, REPLAYED};
+enum { OWN_USES = sizeof OWN_BUFFERS / sizeof *OWN_BUFFERS };
+
 /* The staging buffers in pinned host memory. */
 enum {
     STAGED_ROWS,
     STAGED_BACK,
+    STAGED_ROUTING,
     STAGED_GUESTS,
     STAGED_OUTPUTS,
     STAGED_NGRAMS,
@@ -89,6 +95,7 @@ typedef struct {
     int32_t last;
     int32_t has_runs;
     int32_t picks_known;
+    int32_t pass; /* the number of the Pass whose buffers it uses */
     int32_t memory;
 } Shape;
 typedef struct {
@@ -98,6 +105,29 @@ typedef struct {
 } Graph;
 enum { GRAPHS = 128 };
 enum { LAUNCHING, RECORDING, REPLAYING };
+
+/* The state of a pass, which outlasts a pause: see offload/passes.h. */
+typedef struct Pass {
+    struct Pass *next;
+    int32_t number;
+    const Workspace *paused_for; /* null unless it is paused */
+    const Workspace *holder;     /* the same, if that workspace is going to resume it */
+    /* The arguments with which it began. */
+    int32_t begin;
+    int32_t end;
+    int32_t first_visit;
+    Shape shape; /* its `memory` is -1 if no graph suits the pass */
+    /* The Gpu's fields of these names at the pause. */
+    int32_t segment;
+    int32_t picks_gpu;
+    /* [rows][top k]: whether the host provides a pair's output in the current layer, from the CPU or from a peer. */
+    int8_t *on_host;
+    int32_t host_pairs;
+    int32_t pairs_max;
+    /* Its OWN_BUFFERS, while the Gpu has another pass's. */
+    uint64_t buffers[OWN_USES];
+    int64_t sizes[OWN_USES];
+} Pass;
 
 /* Maps the host's addresses of KV blocks or recurrent states to this GPU's part of each, which holds its layers. */
 typedef struct {
@@ -157,6 +187,7 @@ typedef struct {
     int64_t arrived; /* the uploads of meshmoe_gpu_upload() that have ended */
     /* A bit for each optional staging buffer that the driver has refused to pin. Clearing it allows another try. */
     int64_t refused_stages;
+    int64_t cpu_pairs; /* the (row, expert) pairs that the CPU has computed */
 } OffloadMeasures;
 
 /* A matrix of the trunk, or one for each attention head, whose panels are on the GPU while its part is. */
@@ -181,14 +212,14 @@ typedef struct {
     int32_t is_muted;  /* whether launches are left out, because a graph has them */
     int32_t is_capturing;
     Graph *graph;
+    Pass first_pass;
+    Pass *pass;           /* the one whose buffers are in `buffers` */
+    int32_t is_unsettled; /* whether a pass has paused since the host last waited for the GPU */
     void *const *kernels; /* GENERAL, then OF_KIND per format; null for formats that the model lacks */
     const Model *model;   /* with host addresses */
-    Model rest;           /* the same model, with only the experts that are not on this GPU */
-    /* the layers with GPU addresses; the layers of `rest` */
-    Layer *layers;
-    Layer *rest_layers;
-    GpuExpert **experts; /* [layers][experts]: the host's copy of `tables` */
-    uint64_t *tables;    /* [layers]: the expert tables in GPU memory */
+    Layer *layers;        /* with GPU addresses */
+    GpuExpert **experts;  /* [layers][experts]: the host's copy of `tables` */
+    uint64_t *tables;     /* [layers]: the expert tables in GPU memory */
     /* All tables are in one allocation, with `table_stride` entries for each layer. `stale` lists the entries that have
      * changed only on the host. */
     uint64_t all_tables;
@@ -425,11 +456,24 @@ static void drop_events(Gpu *c, void **events, int count) {
         }
     }
 }
+static void free_passes(Gpu *c) {
+    for (Pass *pass = &c->first_pass, *next; pass; pass = next) {
+        next = pass->next;
+        for (int i = 0; i < OWN_USES; i++) {
+            if (pass->buffers[i]) {
+                c->driver.release(pass->buffers[i]);
+            }
+        }
+        free(pass->on_host);
+        free(pass->number ? pass : 0);
+    }
+}
 /* Free all but the uploads, which meshmoe_gpu_free() ends first. */
 static void free_gpu(Gpu *c) {
     drop_events(c, c->guests.uploaded, 2);
     drop_events(c, c->guests.computed, GUEST_BUFFERS_MAX);
     drop_graphs(c);
+    free_passes(c);
     for (int64_t i = 0; i < c->kept_count; i++) {
         c->driver.release(c->kept[i]);
     }
@@ -454,7 +498,6 @@ static void free_gpu(Gpu *c) {
         free((void *)c->layers[i].residuals);
         free(c->experts[i]);
         free(c->held[i].pinned);
-        free((void *)c->rest_layers[i].experts);
     }
     while (c->slabs) {
         Slabs *slabs = c->slabs;
@@ -465,7 +508,6 @@ static void free_gpu(Gpu *c) {
         free(slabs);
     }
     free(c->layers);
-    free(c->rest_layers);
     free(c->experts);
     free(c->tables);
     free(c->forms);
@@ -515,16 +557,14 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     c->driver.upload_stream = driver->follow ? driver->upload_stream : driver->stream;
     c->model = m;
     c->kernels = kernels;
+    c->pass = &c->first_pass;
     c->layers = calloc(layers, sizeof(Layer));
-    c->rest_layers = calloc(layers, sizeof(Layer));
     c->experts = calloc(layers, sizeof(void *));
     c->tables = calloc(layers, 8);
     c->forms = calloc(layers, sizeof(Expert));
     c->held = calloc(layers, sizeof *c->held);
     c->has_part = calloc(layers + 1, 1);
     TRY(c->driver.enter(c->driver.context));
-    c->rest = *m;
-    c->rest.layers = c->rest_layers;
     c->norm = (uint64_t)(uintptr_t)keep_floats(c, m->norm, m->hidden);
     c->norm_bias = (uint64_t)(uintptr_t)keep_floats(c, m->norm_bias, m->hidden);
     c->head_query = keep_floats(c, m->head_query, m->hidden);
@@ -543,9 +583,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         const int wide = l->heads * l->head_dim;
         const int channels = 2 * l->kv_heads * l->head_dim + l->heads * l->value_dim;
         const int all = m->qk_norm == ALL_HEADS;
-        *t = c->rest_layers[i] = *l;
+        *t = *l;
         if (i < begin || i >= end) {
-            c->rest_layers[i].experts = 0;
             t->w_uk = t->w_uv = 0;
             t->blocks = 0;
             t->compressed = 0;
@@ -616,9 +655,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
             continue;
         }
         c->experts[i] = calloc((size_t)l->expert_count, sizeof(GpuExpert));
-        c->rest_layers[i].experts = calloc((size_t)l->expert_count, sizeof(Expert *));
         c->held[i].pinned = calloc((size_t)l->expert_count, sizeof(Expert *));
-        if (!c->experts[i] || !c->rest_layers[i].experts || !c->held[i].pinned) {
+        if (!c->experts[i] || !c->held[i].pinned) {
             c->error = -1;
         }
         c->table_stride = l->expert_count > c->table_stride ? l->expert_count : c->table_stride;
@@ -703,29 +741,6 @@ static Row row_gpu(const Gpu *c, int at, const Row *row) {
 /* Return the uploaded rows as a layer reads them. */
 static GpuRow *rows_gpu(const Gpu *c, const Layer *t) {
     return AT(GpuRow, IN_ROWS) + (t - c->layers - c->rows_begin) * c->layer_rows;
-}
-/* Return the total size of the working buffers allocated so far. */
-int64_t meshmoe_gpu_working_bytes(const Gpu *c) {
-    int64_t found = 0;
-    for (int i = 0; i < USES; i++) {
-        found += c->sizes[i];
-    }
-    return found;
-}
-/* Free the large working buffers that a long pass has left. Later passes allocate what they need. */
-void meshmoe_gpu_free_buffers(Gpu *c) {
-    enum { KEPT_BYTES_MAX = 1 << 20 };
-    TRY(c->driver.enter(c->driver.context));
-    TRY(c->driver.wait(c->driver.stream));
-    for (int use = 0; use < USES && !c->error; use++) {
-        if (c->sizes[use] > KEPT_BYTES_MAX) {
-            TRY(c->driver.release(c->buffers[use]));
-            c->buffers[use] = 0;
-            c->sizes[use] = 0;
-        }
-    }
-    c->guests.buffers = 0;
-    c->memory++;
 }
 uint64_t meshmoe_gpu_kinds(const Gpu *c) { return c->kinds; }
 int meshmoe_gpu_error(Gpu *c) {

@@ -1,116 +1,169 @@
-/* Remote expert calls on a GPU: finishes a layer for which peers have computed experts, and computes experts for peers. */
+/* Computes experts for a peer. The calling side of a remote expert call is in offload/passes.h. */
 #pragma once
 #include "gpu_host/gpu.h"
 
-/* The GPU version of meshmoe_join. The CPU does all of it, except what needs a sequence's state. */
-int meshmoe_gpu_join(Gpu *c, Workspace *b, int at) {
-    const Model *m = c->model;
-    if (!m->layers[at].residuals) {
-        return meshmoe_join(m, b, at);
-    }
-    fit_threads(b->threads, b->count);
-    parallel_for(b->threads, join_rows, &(LayerContext){m, m->layers + at, b, 0, 0}, b->count);
-    TRY(c->driver.enter(c->driver.context));
-    reserve_gpu(c, b->count);
-    send_rows(c, b, at, at + 1);
+/* A peer's call, with the arguments of meshmoe_serve(). */
+typedef struct {
+    int at;
+    Pairs of;
+    int32_t *numbers; /* [experts]: their indices in the layer; -1 for weights that its table does not have */
+    const float *x;
+    float *y;
+} ServedCall;
+
+/* Upload a call's rows, and to ASKED the row and then the expert of all its pairs. */
+static void send_call(Gpu *c, const Workspace *b, const ServedCall *call) {
+    const Given in = given_to(c->model, call->at);
+    const int64_t pairs = call->of.starts[call->of.count];
+    const int64_t x_bytes = 4 * b->count * padded(in.n);
+    room_for_use(c, in.x, x_bytes);
+    room_for_use(c, in.q8, (int64_t)sizeof(Q8Block) * b->count * blocks_of(in.n));
+    room_for_use(c, ASKED, 8 * pairs);
+    uint8_t *staged = pinned(c, STAGED_ROWS, x_bytes + 8 * pairs);
     if (c->error) {
-        return 0;
+        return;
     }
-    SEND(SUM, b->sum, 4 * (int64_t)b->count * m->hidden);
-    finish_residuals_gpu(c, b, at);
-    FETCH(b->streams, STREAMS, 0, between_of(m, 0, 0, b->count).bytes);
-    fetch_previous_sums(c, b);
-    TRY(c->driver.wait(c->driver.stream));
-    return !c->error;
+    int32_t *asked = (int32_t *)(void *)(staged + x_bytes);
+    parallel_copy(b->threads, staged, call->x, x_bytes);
+    memcpy(asked, call->of.from, 4 * (size_t)pairs);
+    for (int i = 0; i < call->of.count; i++) {
+        for (int pair = call->of.starts[i]; pair < call->of.starts[i + 1]; pair++) {
+            asked[pairs + pair] = call->numbers[i];
+        }
+    }
+    transfer(c, 1, (GpuCopies){{{AT(void, in.x), staged, x_bytes}, {AT(void, ASKED), asked, 8 * pairs}}});
+    const GpuRounding rounding = {AT(float, in.x), 0, AT(Q8Block, in.q8), padded(in.n), in.n, 0};
+    launch_kernel(c, ROUND, b->count, divide_up(blocks_of(in.n), 8), 1, 256, 0, &rounding);
 }
 
-/* The GPU version of meshmoe_serve, for layer `at`. Experts in GPU memory run on the GPU, and the rest concurrently on
- * the CPU. */
-int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts, const int32_t *starts, int count,
-                      const int32_t *from, const float *x, float *y) {
-    enum { PAIRS_MAX = 1024 }; /* the buffers for larger calls would displace experts */
-    fit_threads(b->threads, b->count);
-    const Model *m = c->model;
-    const Layer *l = m->layers + at;
-    const Given in = given_to(m, at);
-    const int64_t stride = padded(in.n);
-    const int pairs = starts[count];
-    const int rows = b->count;
-    const int blocks = blocks_of(in.n);
-    const Expert **left = malloc((sizeof *left + 8) * (size_t)count + 4 * (size_t)(1 + 2 * pairs));
-    if (!left) {
+/* Launch the experts [begin, end) of a call that are on the GPU or can be guests. `called` receives the rows of those
+ * that are left to the CPU. */
+static void feed_call(Gpu *c, const Workspace *b, const ServedCall *call, int begin, int end, int32_t *called) {
+    const int32_t *starts = call->of.starts;
+    const int count = starts[end] - starts[begin];
+    const int width = c->forms[call->at].up.outputs;
+    room_for_use(c, OUTPUTS, 4 * count * padded(given_to(c->model, call->at).n));
+    room_for_use(c, UPS, 4 * count * padded(width));
+    room_for_use(c, GATED, 4 * count * padded(width));
+    room_for_use(c, Q8_INNER, (int64_t)sizeof(Q8Block) * count * blocks_of(width));
+    int32_t *from = AT(int32_t, ASKED) + starts[begin];
+    const LayerPairs of = {call->at, b->count, count, from + starts[call->of.count], from};
+    int experts = 0;
+    int pairs = 0;
+    for (int i = begin; i < end; i++) {
+        const int number = call->numbers[i];
+        if (number >= 0 && is_on_gpu(c, call->at, number)) {
+            experts++;
+            pairs += starts[i + 1] - starts[i];
+        } else if (number >= 0) {
+            called[number] += starts[i + 1] - starts[i];
+        }
+    }
+    if (experts) {
+        const GpuTiling tiling = tiling_of(c, of, pairs, experts);
+        launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
+        feed_gpu(c, call->at, tiling.to, pairs);
+    }
+    stream_called(c, b, of, called);
+}
+
+static int is_left_to_cpu(const ServedCall *call, int i, const int32_t *called) {
+    return call->numbers[i] < 0 || called[call->numbers[i]];
+}
+/* Compute those of a call's experts [begin, end) that feed_call() has left. Returns 0 if memory runs out. */
+static int serve_on_cpu(Gpu *c, Workspace *b, const ServedCall *call, int begin, int end, const int32_t *called) {
+    const int32_t *starts = call->of.starts;
+    const size_t most = (size_t)(end - begin);
+    const size_t pairs = (size_t)(starts[end] - starts[begin]);
+    const Expert **experts = malloc(sizeof *experts * most + 4 * (most + 1 + 2 * pairs));
+    if (!experts) {
         return 0;
     }
+    int32_t *own_starts = (int32_t *)(void *)(experts + most);
+    int32_t *from = own_starts + most + 1;
+    int32_t *to = from + pairs;
+    int count = 0;
+    own_starts[0] = 0;
+    for (int i = begin, own = 0; i < end; i++) {
+        if (!is_left_to_cpu(call, i, called)) {
+            continue;
+        }
+        for (int pair = starts[i]; pair < starts[i + 1]; pair++, own++) {
+            from[own] = call->of.from[pair];
+            to[own] = pair;
+        }
+        experts[count++] = call->of.experts[i];
+        own_starts[count] = own;
+    }
+    const int n = given_to(c->model, call->at).n;
+    const double began_s = now_s();
+    int done = RESERVE(b, q8, (int64_t)sizeof(Q8Block) * b->count * blocks_of(n));
+    if (done) {
+        parallel_for(b->threads, round_some, &(Rounding){call->x, padded(n), n, 0, b->q8}, b->count);
+        done = feed_forward(b, c->model, (Pairs){experts, own_starts, count, from, to}, call->x, b->q8, call->y);
+        measure_cpu(c, b, call->at, called, began_s);
+    }
+    free(experts);
+    return done;
+}
+
+/* Compute a call's experts [begin, end), on the GPU and concurrently on the CPU. Returns 0 on failure. */
+static int serve_piece(Gpu *c, Workspace *b, const ServedCall *call, int begin, int end) {
+    const int32_t *starts = call->of.starts;
+    const int64_t stride = padded(given_to(c->model, call->at).n);
+    const int64_t bytes = 4 * (starts[end] - starts[begin]) * stride;
+    int32_t called[EXPERTS_MAX] = {0};
+    float *back = (float *)(void *)pinned(c, STAGED_OUTPUTS, bytes);
+    feed_call(c, b, call, begin, end, called);
+    int left = 0;
+    for (int i = begin; i < end; i++) {
+        left += is_left_to_cpu(call, i, called);
+    }
+    if (left < end - begin) {
+        transfer(c, 0, (GpuCopies){{{back, AT(void, OUTPUTS), bytes}}});
+    }
+    const int done = !c->error && (!left || serve_on_cpu(c, b, call, begin, end, called));
+    pump_uploads(c);
+    TRY(c->driver.wait(c->driver.stream));
+    for (int first = begin, i = begin; i <= end && !c->error; i++) {
+        if (i == end || is_left_to_cpu(call, i, called)) {
+            parallel_copy(b->threads, call->y + starts[first] * stride, back + (starts[first] - starts[begin]) * stride,
+                          4 * (starts[i] - starts[first]) * stride);
+            first = i + 1;
+        }
+    }
+    return done && !c->error;
+}
+
+/* The GPU version of meshmoe_serve(), for layer `at`. Returns 0 if memory runs out or the GPU fails. */
+int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts, const int32_t *starts, int count,
+                      const int32_t *from, const float *x, float *y) {
+    enum { PIECE_BYTES = 16 << 20 }; /* of outputs; the buffers for more would displace experts */
+    const Layer *l = c->model->layers + at;
+    const ServedCall call = {at, {experts, starts, count, from, 0}, malloc(4 * (size_t)count), x, y};
+    if (!call.numbers || !take_free_pass(c)) {
+        free(call.numbers);
+        return 0;
+    }
+    for (int i = 0; i < count; i++) {
+        int number = l->expert_count - 1;
+        while (number >= 0 && l->experts[number] != experts[i]) {
+            number--;
+        }
+        call.numbers[i] = number;
+    }
+    fit_threads(b->threads, b->count);
     TRY(c->driver.enter(c->driver.context));
     update_tables(c);
-    int32_t *which = (int32_t *)(void *)(left + count);
-    int32_t *left_starts = which + count;
-    int32_t *row = left_starts + count + 1;
-    int there = 0;
-    int some = 0;
-    int others = 0;
+    send_call(c, b, &call);
+    const int64_t most = PIECE_BYTES / (4 * padded(given_to(c->model, at).n));
     int done = 1;
-    for (int i = 0; i < count; i++) {
-        which[i] = -1;
-        for (int e = 0; e < l->expert_count && pairs <= PAIRS_MAX; e++) {
-            if (l->experts[e] == experts[i] && is_on_gpu(c, at, e)) {
-                which[i] = e;
-                there += starts[i + 1] - starts[i];
-            }
+    for (int begin = 0, end; begin < count && done; begin = end) {
+        for (end = begin + 1; end < count && starts[end + 1] - starts[begin] <= most;) {
+            end++;
         }
+        done = serve_piece(c, b, &call, begin, end);
     }
-    int32_t *chosen = row + there;
-    int32_t *own_row = chosen + there;
-    int32_t *own_place = own_row + pairs - there;
-    left_starts[0] = 0;
-    for (int i = 0, n = 0, own = 0; i < count; i++) {
-        for (int p = starts[i]; p < starts[i + 1]; p++) {
-            if (which[i] >= 0) {
-                row[n] = from[p];
-                chosen[n] = which[i];
-                n++;
-            } else {
-                own_row[own] = from[p];
-                own_place[own++] = p;
-            }
-        }
-        if (which[i] >= 0) {
-            some++;
-        } else {
-            left[others++] = experts[i];
-            left_starts[others] = own;
-        }
-    }
-    uint8_t *back = 0;
-    if (some) {
-        reserve_gpu(c, rows > (pairs + m->top_k - 1) / m->top_k ? rows : (pairs + m->top_k - 1) / m->top_k);
-        back = pinned(c, STAGED_BACK, 4 * there * stride);
-        SEND(in.x, x, 4 * rows * stride);
-        const GpuRounding rounding = {AT(float, in.x), 0, AT(Q8Block, in.q8), stride, in.n, 0};
-        launch_kernel(c, ROUND, rows, divide_up(blocks, 8), 1, 256, 0, &rounding);
-        room_for_use(c, ASKED, 8 * there);
-        SEND(ASKED, row, 8 * there);
-        GpuTiling tiling = tiling_of(c, at, rows, there, some);
-        tiling.rows = AT(int32_t, ASKED);
-        tiling.chosen = AT(int32_t, ASKED) + there;
-        tiling.pairs = there;
-        launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
-        feed_gpu(c, at, tiling.to, there);
-        FETCH(back, OUTPUTS, 0, 4 * there * stride);
-    }
-    if (others) {
-        done = RESERVE(b, q8, (int64_t)sizeof(Q8Block) * rows * blocks);
-        if (done) {
-            parallel_for(b->threads, round_some, &(Rounding){x, stride, in.n, 0, b->q8}, rows);
-        }
-        done = done && feed_forward(b, m, (Pairs){left, left_starts, others, own_row, own_place}, x, b->q8, y);
-    }
-    TRY(c->driver.wait(c->driver.stream));
-    for (int i = 0, n = 0; i < count && some && !c->error; i++) {
-        for (int p = starts[i]; p < starts[i + 1] && which[i] >= 0; p++, n++) {
-            memcpy(y + p * stride, back + 4 * n * stride, 4 * (size_t)stride);
-        }
-    }
-    free(left);
+    free(call.numbers);
     return done;
 }

@@ -1,5 +1,5 @@
 /* Launches hyper-connections and n-gram embeddings on a GPU. The buffer STREAMS has the layout of a workspace's
- * `streams`, so the CPU can finish a layer that the GPU has begun. */
+ * `streams`. */
 #pragma once
 #include "blocks/ngrams.h"
 #include "gpu_host/attention.h"

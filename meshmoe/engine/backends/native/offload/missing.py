@@ -1,8 +1,12 @@
-"""Computes a layer whose router has selected experts that only peers hold."""
+"""Computes a layer whose router has selected experts that only peers hold.
+
+The pass pauses after the router. A GPU goes on with its own experts and keeps their outputs, so only the experts' input
+and the peers' outputs pass through the workspace.
+"""
 
 from __future__ import annotations
 
-from ctypes import POINTER, byref, c_float, cast
+from ctypes import POINTER, c_float, cast
 from functools import partial
 from time import perf_counter
 from typing import Protocol
@@ -14,7 +18,7 @@ from numpy.typing import NDArray
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.peer_calls import DirectCaller, PeerCalls
-from meshmoe.native.library import WorkspaceTable, library
+from meshmoe.native.library import WorkspaceTable
 from meshmoe.native.matrix import PANEL
 
 
@@ -39,14 +43,15 @@ class MissingExperts:
     def compute(self, at: int, chosen: NDArray[np.int32]) -> float:
         """Fill in the outputs of the ``[rows, k]`` experts of a layer. Returns the seconds of local computation."""
         direct = self._engine.direct
+        self._engine.residents.hold(self._workspace)
         self._computed_s = 0.0
-        if direct is None or not direct.experts(self._peers, self._model.moe[at], partial(self._own_experts, at)):
+        if direct is None or not direct.experts(self._peers, self._model.moe[at], partial(self._compute_resident, at)):
             self._ask_experts(at, chosen)
         return self._computed_s
 
-    def _own_experts(self, at: int) -> None:
+    def _compute_resident(self, at: int) -> None:
         began = perf_counter()
-        if library().meshmoe_experts(byref(self._engine.residents.model), byref(self._workspace), at) < 0:
+        if not self._engine.residents.compute_resident(self._workspace, at):
             raise MemoryError
         self._computed_s += perf_counter() - began
 
@@ -56,24 +61,24 @@ class MissingExperts:
         rows = len(chosen)
         away = (chosen >= 0) & (self._engine.residents.addresses[moe][chosen] == 0)
         if not away.any():  # the experts became resident during a failed call to a peer
-            self._own_experts(at)
+            self._compute_resident(at)
             return
         # Replies are ordered by expert and then by row.
-        places = np.argwhere(away)
-        places = places[np.argsort(chosen[away], kind="stable")]
-        wanted: dict[int, list[int]] = {}
-        for row, place in places.tolist():
-            wanted.setdefault(int(chosen[row, place]), []).append(row)
+        pairs = np.flatnonzero(away)
+        pairs = pairs[np.argsort(chosen.ravel()[pairs], kind="stable")]
+        experts, starts = np.unique(chosen.ravel()[pairs], return_index=True)
+        places = dict(zip(experts.tolist(), np.split(pairs, starts[1:]), strict=True))
+        wanted = {expert: (own // self._model.top_k).tolist() for expert, own in places.items()}
         hidden = torch.from_numpy(self._floats(self._workspace.normed, rows)).to(self._model.dtype, copy=True)
         call = self._peers.ask(moe, hidden, wanted)
         try:
-            self._own_experts(at)
+            self._compute_resident(at)
         except BaseException:
             call.abandon()
             raise
-        found = torch.cat([*self._peers.outputs(call).values()]).float().numpy()
         outputs = self._floats(self._workspace.outputs, rows * self._model.top_k)
-        outputs[places[:, 0] * self._model.top_k + places[:, 1]] = found
+        for expert, found in self._peers.outputs(call).items():  # One at a time, the floats stay in the CPU's cache.
+            outputs[places[expert]] = found.float().numpy()
 
     def _floats(self, address: int, rows: int) -> NDArray[np.float32]:
         """Return a view of the experts' inputs or outputs, without the padding at the end of each row."""

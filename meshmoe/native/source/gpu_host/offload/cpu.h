@@ -1,79 +1,163 @@
-/* Computes the experts that are only in host memory on the CPU, while the GPU computes its own. */
+/* The host's part of a layer whose experts are not all on the GPU. It reads the routing, streams some missing experts
+ * through the GPU, and computes the others on the CPU, while the GPU computes its own. */
 #pragma once
 #include "gpu_host/offload/guests.h"
 
-/* Merge the CPU's outputs into OUTPUTS on the GPU. They are the `count` pairs whose experts are in `left`. */
-static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, const Expert *const *left, int count,
-                         int64_t stride) {
-    float *outputs = (float *)(void *)pinned(c, STAGED_OUTPUTS, 4 * count * (stride + 1));
-    int32_t *places = (int32_t *)(void *)(outputs + count * stride);
-    for (int i = 0, n = 0; n < count && !c->error; i++) {
-        if (chosen[i] >= 0 && left[chosen[i]]) {
-            memcpy(outputs + n * stride, b->outputs + i * stride, 4 * (size_t)stride);
-            places[n++] = i;
-        }
+typedef struct {
+    const float *outputs;
+    const int32_t *places;
+    float *staged;
+    int64_t stride;
+} StagedOutputs;
+static void stage_outputs(void *what, int begin, int end) {
+    const StagedOutputs *s = what;
+    for (int64_t i = begin; i < end; i++) {
+        memcpy(s->staged + i * s->stride, s->outputs + s->places[i] * s->stride, 4 * (size_t)s->stride);
     }
-    const GpuScatter scatter = {pinned_for_kernels(c, outputs), pinned_for_kernels(c, places), AT(float, OUTPUTS),
-                                stride};
-    launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &scatter);
 }
-/* Compute a layer's experts that are not on the GPU, while the GPU computes its own. The routing and the experts' input
- * arrive in `back`. Returns whether some experts are not on this node at all. */
-static int compute_cpu_experts(Gpu *c, Workspace *b, int at, const uint8_t *back) {
+/* Merge the workspace's outputs of the pairs that are `on_host` into OUTPUTS on the GPU. */
+static void send_outputs(Gpu *c, const Workspace *b, int at) {
+    enum { PIECE_BYTES = 16 << 20, PARALLEL_BYTES = 256 << 10 };
+    const Pass *pass = c->pass;
+    const int64_t stride = padded(given_to(c->model, at).n);
+    const int most = least_of_two(pass->host_pairs, (int)(PIECE_BYTES / (4 * stride)));
+    float *staged = (float *)(void *)pinned(c, STAGED_OUTPUTS, 4 * most * (stride + 1));
+    int32_t *places = (int32_t *)(void *)(staged + most * stride);
+    for (int sent = 0, pair = 0; sent < pass->host_pairs && !c->error; sent += most) {
+        const int count = least_of_two(most, pass->host_pairs - sent);
+        if (sent) {
+            TRY(c->driver.wait(c->driver.stream));
+        }
+        for (int i = 0; i < count; pair++) {
+            if (pass->on_host[pair]) {
+                places[i++] = pair;
+            }
+        }
+        ThreadPool *threads = 4 * count * stride > PARALLEL_BYTES ? b->threads : 0;
+        parallel_for(threads, stage_outputs, &(StagedOutputs){b->outputs, places, staged, stride}, count);
+        const GpuScatter scatter = {pinned_for_kernels(c, staged), pinned_for_kernels(c, places), AT(float, OUTPUTS),
+                                    stride};
+        launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &scatter);
+    }
+}
+
+/* Record that the CPU has computed experts since `began_s`. `called` has the rows of each. */
+static void measure_cpu(Gpu *c, const Workspace *b, int at, const int32_t *called, double began_s) {
+    const Layer *l = c->model->layers + at;
+    double bytes = 0;
+    for (int e = 0; e < l->expert_count; e++) {
+        bytes += called[e] ? (double)expert_bytes(l->experts[e]) * work_for(called[e]) : 0;
+        c->measures.cpu_pairs += called[e];
+    }
+    if (!bytes) {
+        return;
+    }
+    if (b->count >= MANY_ROWS) {
+        least_time(&c->measures.read_s, began_s, bytes);
+    } else {
+        c->measures.decode_s += now_s() - began_s;
+        c->measures.decode_bytes += bytes;
+    }
+}
+/* Compute those of a pass's pairs that are `on_host` and whose experts are resident. Returns 0 if memory runs out. */
+static int compute_on_cpu(Gpu *c, const Pass *pass, Workspace *b, int at) {
     const Model *m = c->model;
     const Layer *l = m->layers + at;
-    const int64_t rows = b->count;
-    const int64_t pairs = rows * m->top_k;
-    const int64_t n = given_to(m, at).n;
-    const int64_t stride = padded(n);
-    int32_t *chosen = b->chosen + l->moe * pairs;
+    const int pairs = b->count * m->top_k;
+    const int n = given_to(m, at).n;
+    const int32_t *chosen = b->chosen + (int64_t)l->moe * pairs;
     int32_t called[EXPERTS_MAX] = {0};
-    int rest = 0;
+    int count = 0;
+    for (int i = 0; i < pairs; i++) {
+        if (pass->on_host[i] && l->experts[chosen[i]]) {
+            called[chosen[i]]++;
+            count++;
+        }
+    }
+    if (!count) {
+        return 1;
+    }
+    const double began_s = now_s();
+    fit_threads(b->threads, b->count);
+    parallel_for(b->threads, round_some, &(Rounding){b->normed, padded(n), n, 0, b->q8}, b->count);
+    if (compute_experts(m, b, l, pass->on_host, 1) < 0) {
+        return 0;
+    }
+    measure_cpu(c, b, at, called, began_s);
+    return 1;
+}
+/* The GPU version of meshmoe_experts(), for a pass that the workspace holds. The GPU has its own experts under way, so
+ * only those in RAM are left. Returns 0 if memory runs out. */
+int meshmoe_gpu_experts(Gpu *c, Workspace *b, int at) { return compute_on_cpu(c, held_pass(c, b), b, at); }
+
+/* Set `on_host` for the pairs whose experts are neither on the GPU nor guests. `called` has rows for the others in RAM. */
+static void mark_host_pairs(Gpu *c, int at, const int32_t *chosen, int pairs, const int32_t *called) {
+    const Layer *l = c->model->layers + at;
+    Pass *pass = c->pass;
+    if (pairs > pass->pairs_max) {
+        free(pass->on_host);
+        pass->on_host = malloc((size_t)pairs);
+        pass->pairs_max = pass->on_host ? pairs : 0;
+        TRY(pass->on_host ? 0 : -1);
+    }
+    pass->host_pairs = 0;
+    for (int i = 0; i < pairs && !c->error; i++) {
+        pass->on_host[i] =
+            chosen[i] >= 0 && !is_on_gpu(c, at, chosen[i]) && (called[chosen[i]] || !l->experts[chosen[i]]);
+        pass->host_pairs += pass->on_host[i];
+    }
+}
+/* Launch the download of a layer's routing and of its experts' input. */
+static void fetch_routing(Gpu *c, LayerPairs of) {
+    const Given in = given_to(c->model, of.at);
+    const int64_t x_at = in_lines(4 * (int64_t)of.count);
+    const int64_t x_bytes = 4 * of.rows * padded(in.n);
+    uint8_t *back = pinned(c, STAGED_ROUTING, x_at + x_bytes);
+    transfer(c, 0, (GpuCopies){{{back, of.chosen, 4 * (int64_t)of.count}, {back + x_at, AT(void, in.x), x_bytes}}});
+}
+/* Wait for fetch_routing(), and compute the layer's experts that are not on the GPU. Returns whether some are not on
+ * this node at all. The CPU has not begun then, so that the peers can be called first. */
+static int compute_missing(Gpu *c, Workspace *b, LayerPairs of) {
+    const Layer *l = c->model->layers + of.at;
+    const uint8_t *back = c->staged[STAGED_ROUTING];
+    int32_t *chosen = b->chosen + (int64_t)l->moe * of.count;
+    int32_t called[EXPERTS_MAX] = {0};
+    int in_ram = 0;
     int away = 0;
     pump_uploads(c);
     TRY(c->driver.await(c->driver.event));
     if (c->error) {
         return 0;
     }
-    memcpy(chosen, back, 4 * (size_t)pairs);
-    const Expert **left = (const Expert **)(void *)c->rest_layers[at].experts;
-    for (int64_t i = 0; i < pairs; i++) {
-        if (chosen[i] < 0) {
+    c->is_unsettled = 0;
+    memcpy(chosen, back, 4 * (size_t)of.count);
+    for (int i = 0; i < of.count; i++) {
+        if (chosen[i] < 0 || is_on_gpu(c, of.at, chosen[i])) {
             continue;
         }
-        left[chosen[i]] = is_on_gpu(c, at, chosen[i]) ? 0 : l->experts[chosen[i]];
-        if (!is_on_gpu(c, at, chosen[i])) {
-            l->experts[chosen[i]] ? rest++, called[chosen[i]]++ : away++;
+        if (l->experts[chosen[i]]) {
+            called[chosen[i]]++;
+            in_ram++;
+        } else {
+            away++;
         }
     }
-    if (!away) {
-        rest -= stream_called(c, b, at, called, left);
+    if (in_ram) {
+        in_ram -= stream_called(c, b, of, called);
     }
-    if (!rest && !away) {
+    if (!in_ram && !away) {
         return 0;
     }
-    parallel_copy(b->threads, b->normed, back + 4 * pairs, 4 * rows * stride);
-    parallel_for(b->threads, round_some, &(Rounding){b->normed, stride, n, 0, b->q8}, (int)rows);
+    mark_host_pairs(c, of.at, chosen, of.count, called);
+    if (c->error) {
+        return 0;
+    }
+    const int64_t x_bytes = 4 * of.rows * padded(given_to(c->model, of.at).n);
+    parallel_copy(b->threads, b->normed, back + in_lines(4 * (int64_t)of.count), x_bytes);
     if (away) {
         return 1;
     }
-    const double began_s = now_s();
-    if (meshmoe_experts(&c->rest, b, at) < 0) {
-        c->error = -1;
-        return 0;
-    }
-    double bytes = 0;
-    for (int e = 0; e < l->expert_count; e++) {
-        if (called[e] && left[e]) {
-            bytes += (double)expert_bytes(left[e]) * work_for(called[e]);
-        }
-    }
-    if (rows >= MANY_ROWS) {
-        least_time(&c->measures.read_s, began_s, bytes);
-    } else {
-        c->measures.decode_s += now_s() - began_s;
-        c->measures.decode_bytes += bytes;
-    }
-    send_outputs(c, b, chosen, left, rest, stride);
+    TRY(compute_on_cpu(c, c->pass, b, of.at) ? 0 : -1);
+    send_outputs(c, b, of.at);
     return 0;
 }

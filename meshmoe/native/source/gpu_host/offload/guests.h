@@ -106,7 +106,7 @@ static void send_guests(Gpu *c, const Workspace *b, int at, const int32_t *guest
     TRY(c->driver.send(to, staged, (size_t)staged_end, c->driver.upload_stream));
 }
 /* Upload a group and compute it. `pairs` is an upper bound on its (row, expert) pairs. */
-static void feed_group(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, int pairs) {
+static void feed_group(Gpu *c, const Workspace *b, LayerPairs of, const int32_t *guests, int count, int pairs) {
     Guests *g = &c->guests;
     const int stage = (int)(g->next % 2);
     const int buffer = (int)(g->next % (uint32_t)g->buffers);
@@ -119,18 +119,19 @@ static void feed_group(Gpu *c, const Workspace *b, int at, const int32_t *guests
     g->next++;
     TRY(c->driver.await(uploaded)); /* the group before the last had this staging buffer */
     follow_event(c, c->driver.upload_stream, computed);
-    send_guests(c, b, at, guests, count, to, c->staged[STAGED_GUESTS] + stage * g->buffer_bytes);
+    send_guests(c, b, of.at, guests, count, to, c->staged[STAGED_GUESTS] + stage * g->buffer_bytes);
     TRY(c->driver.record(uploaded, c->driver.upload_stream));
     follow_event(c, c->driver.stream, uploaded);
-    GpuTiling tiling = tiling_of(c, at, b->count, pairs, count);
+    GpuTiling tiling = tiling_of(c, of, pairs, count);
     tiling.experts = (const GpuExpert *)(uintptr_t)to;
     launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
-    feed_gpu(c, at, tiling.to, pairs);
+    feed_gpu(c, of.at, tiling.to, pairs);
     TRY(c->driver.record(computed, c->driver.stream));
 }
 /* Compute guests in groups of equal size. `called` has each expert's rows, or is null if the host does not know them. */
-static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, const int32_t *called) {
-    const int64_t fitting = (c->guests.buffer_bytes - guest_table_bytes(c)) / expert_bytes_max(c->forms + at);
+static void feed_guests(Gpu *c, const Workspace *b, LayerPairs of, const int32_t *guests, int count,
+                        const int32_t *called) {
+    const int64_t fitting = (c->guests.buffer_bytes - guest_table_bytes(c)) / expert_bytes_max(c->forms + of.at);
     const int groups = divide_up(count, least_of_two(GROUP_GUESTS_MAX, (int)fitting));
     for (int group = 0; group < groups && !c->error; group++) {
         const int begin = group * count / groups;
@@ -139,7 +140,7 @@ static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guest
         for (int i = begin; i < end && called; i++) {
             pairs += called[guests[i]];
         }
-        feed_group(c, b, at, guests + begin, end - begin, pairs);
+        feed_group(c, b, of, guests + begin, end - begin, pairs);
     }
 }
 
@@ -164,11 +165,12 @@ static void stream_all(Gpu *c, const Workspace *b, int at) {
             guests[count++] = e;
         }
     }
-    feed_guests(c, b, at, guests, count, 0);
+    feed_guests(c, b, routed_pairs(c, at, b->count), guests, count, 0);
 }
 /* Stream the experts that have so many rows that uploading is faster than computing them on the CPU. `called` has each
- * expert's row count, and streamed experts are removed from `left`. Returns their number of (row, expert) pairs. */
-static int stream_called(Gpu *c, const Workspace *b, int at, const int32_t *called, const Expert **left) {
+ * expert's row count, which is cleared for the streamed ones. Returns their number of (row, expert) pairs. */
+static int stream_called(Gpu *c, const Workspace *b, LayerPairs of, int32_t *called) {
+    const int at = of.at;
     const Layer *l = c->model->layers + at;
     const int trial = is_trial(c, b);
     int32_t guests[EXPERTS_MAX];
@@ -181,17 +183,17 @@ static int stream_called(Gpu *c, const Workspace *b, int at, const int32_t *call
     if (!count || !prepare_guests(c, b)) {
         return 0;
     }
-    int pairs = 0;
-    for (int i = 0; i < count; i++) {
-        pairs += called[guests[i]];
-        left[guests[i]] = 0;
-    }
     const double began_s = now_s();
-    feed_guests(c, b, at, guests, count, called);
+    feed_guests(c, b, of, guests, count, called);
     if (trial && !c->error) {
         TRY(c->driver.await(event_at(c, c->guests.uploaded + (c->guests.next - 1) % 2)));
         least_time(&c->measures.send_s, began_s, (double)(count * expert_bytes(c->forms + at)));
         c->streamed++;
+    }
+    int pairs = 0;
+    for (int i = 0; i < count; i++) {
+        pairs += called[guests[i]];
+        called[guests[i]] = 0;
     }
     return pairs;
 }

@@ -13,6 +13,7 @@
  * Only the compute thread calls the driver, so uploads cannot disturb the recording of a graph. */
 #pragma once
 #include "gpu_host/offload/experts.h"
+#include "gpu_host/offload/passes.h"
 
 enum { UPLOADS_MAX = 512, STAGERS_MAX = 4, STAGES_MAX = 8, STAGES_BYTES_MAX = 64 << 20 };
 
@@ -155,6 +156,7 @@ void meshmoe_gpu_free(Gpu *c) {
     if (c->driver.enter) {
         c->driver.enter(c->driver.context);
     }
+    settle_passes(c);
     close_uploads(c);
     free_gpu(c);
 }
@@ -211,6 +213,7 @@ static void enter_arrivals(Gpu *c) {
 void meshmoe_gpu_finish_uploads(Gpu *c) {
     Uploads *u = c->uploads;
     TRY(c->driver.enter(c->driver.context));
+    settle_passes(c);
     while (u && u->copied < u->queued && !c->error) {
         pthread_mutex_lock(&u->lock);
         while (u->thread_count && u->staged == u->copied) {
@@ -310,6 +313,7 @@ static void enqueue(Uploads *u, Upload one) {
  * the bytes that it takes there, or 0 if it gets no slot or the queue is full. */
 int64_t meshmoe_gpu_upload(Gpu *c, int at, int number, const Expert *expert) {
     TRY(c->driver.enter(c->driver.context));
+    settle_passes(c); /* its slot may be that of an expert which they read */
     if (!c->forms[at].up.outputs) {
         c->forms[at] = *expert;
     }
