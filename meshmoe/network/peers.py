@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable, Sequence
 from random import Random
-from statistics import median
 
 import trio
 
@@ -23,7 +21,6 @@ from meshmoe.mesh.gossip.view import NodeView, View
 from meshmoe.mesh.membership.events import Received, Tick
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import MemberState
-from meshmoe.mesh.placement.cost.inputs import HOP_S
 from meshmoe.network.activity import Activity
 from meshmoe.network.membership_driver import Ticker
 from meshmoe.transport.base import Parcel
@@ -36,8 +33,6 @@ _RTT_UNKNOWN_S = 0.05
 
 RATE_UNKNOWN_BYTES_PER_S = 12.5e6
 """Assumed until a link is measured: 100 Mbit/s."""
-
-_CALLS_KEPT = 64
 
 
 class Changes:
@@ -143,8 +138,6 @@ class Peers:
         self.changes = changes
         self.rates = LinkRates()
         self.row_bytes = math.inf
-        self._besides_s = deque([2 * HOP_S], _CALLS_KEPT)
-        """The overhead of recent expert calls in seconds, excluding compute time and the link's round trip."""
 
     async def wait_changed(self) -> None:
         """Wait for the next change of the view, the membership, or this node's resident experts."""
@@ -201,13 +194,10 @@ class Peers:
     def link_s(self, peer: NodeId) -> float | None:
         """Return the round-trip time that the planner should assume, or None before the first probe.
 
-        It is the recent minimum, because load only ever lengthens a round trip, plus the amount by which calls usually
-        exceed the planner's estimate. Nodes with slow CPUs thus count as far apart, like nodes on a slow link.
+        It is the recent minimum, because load only ever lengthens a round trip.
         """
         estimate = self.membership.rtt(peer)
-        # A call between two layers of a request takes longer than an isolated one, so fast calls earn no discount.
-        besides_s = max(0.0, median(self._besides_s) - 2 * HOP_S)
-        return None if estimate is None else max(1e-6, estimate.min_ms / 1000 + besides_s)
+        return None if estimate is None else max(1e-6, estimate.min_ms / 1000)
 
     def rate_bytes_per_s(self, peer: NodeId) -> float | None:
         """Return the measured bandwidth to a peer, or None before the first probe or transfer."""
@@ -227,9 +217,3 @@ class Peers:
             rows_s = payload_bytes / self.row_bytes / (info.expert_rows_per_s or math.inf)
             compute_s = (info.expert_call_us / 1e6 + rows_s) * info.slowdown_percent / 100
         return self.rtt_s(peer) + payload_bytes / rate + queue_us / 1e6 + compute_s
-
-    def observe_call(self, peer: NodeId, took_s: float) -> None:
-        """Record how long a peer's answer took, excluding its compute time."""
-        estimate = self.membership.rtt(peer)
-        if estimate is not None:
-            self._besides_s.append(took_s - estimate.min_ms / 1000)

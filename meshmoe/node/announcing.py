@@ -82,10 +82,9 @@ def announce(
         mtp_digest=worker.mtp_digest if worker is not None else None,
         compact_percent=worker.compact_percent if worker is not None else 100,
         api=api,
-        disk_bytes_per_s=worker.disk.bytes_per_s if worker is not None and worker.disk is not None else 0,
-        miss_percent=worker.speeds.miss_percent(worker.routes.miss_percent) if worker and worker.routes else 100,
+        disk_bytes_per_s=worker.rates.disk_bytes_per_s if worker is not None else 0,
         memory_rows_per_s=worker.rates.memory_rows_per_s if worker is not None else 0,
-        slowdown_percent=min(100_000, round(100 * worker.rates.slowdown.factor)) if worker is not None else 100,
+        slowdown_percent=min(100_000, round(100 * worker.rates.slowdown)) if worker is not None else 100,
         moves_kv=worker is None or worker.moves_kv,
         chunk_rows_max=worker.engine.backend.pipeline_rows_max if worker is not None else ROWS_MAX,
         kv_tokens_max=worker.kv_tokens_max if worker is not None else 0,
@@ -127,7 +126,7 @@ def announce(
         model_bytes=_blurred_size(worker.serving.account),
         slow_paths=_announced_slow_paths(network, worker),
     )
-    network.gossip.publish(load, *_link_news(network))
+    network.gossip.publish(load, *_link_news(network, worker))
 
 
 def shared_slow_paths(network: Network, worker: Worker) -> list[str]:
@@ -187,15 +186,16 @@ def _hardware(gpu_name: str, gpu_memory_bytes: int, gpu_unified_bytes: int) -> H
     return Hardware(cores(), memory().total_bytes, gpu_name[:_GPU_NAME_CHARS_MAX], gpu_memory_bytes, gpu_unified_bytes)
 
 
-def _link_news(network: Network) -> list[Links]:
+def _link_news(network: Network, worker: Worker) -> list[Links]:
     """Return the links to the members, or nothing if the published values are still close enough."""
     measured = []
     peers = network.peers
     for peer in sorted(network.membership.present()):
         estimate = network.membership.machine.rtt(peer)
-        link_s = peers.link_s(peer)
-        if estimate is not None and link_s is not None:
-            rate = round(peers.rate_bytes_per_s(peer) or 0)
+        link = worker.placement.observer.link(peer)
+        if estimate is not None and link is not None:
+            link_s, bytes_per_s = link
+            rate = round(bytes_per_s) if peers.rate_bytes_per_s(peer) else 0
             measured.append(Link(peer, round(1000 * estimate.median_ms), rate, round(1e6 * link_s)))
     news = Links.of(measured)
     own = network.gossip.view.nodes.get(peers.node)

@@ -1,4 +1,4 @@
-"""Passes a node's plan, demand counts and measured speeds to its next process, so that a restart moves no weights.
+"""Passes a node's plan and demand counts to its next process, so that a restart moves no weights.
 
 The file is deleted when the model is loaded again. It has counts of expert calls, and no routing of single tokens.
 Without it a node only moves more weights, so its errors are ignored, and so is another release's format.
@@ -20,7 +20,6 @@ from meshmoe.core.system import system
 from meshmoe.mesh.placement.demand import DemandCounts
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.node.measure.rates import SavedSpeeds
 
 _FILE = "restart.msgpack"
 
@@ -35,7 +34,6 @@ class RestartState(msgspec.Struct, frozen=True):
         resident: The experts that it held.
         demand: Its requests' use of the experts.
         lengths: The lengths of its recent prompts and responses, in tokens.
-        speeds: Its measurements; None if it had none yet.
     """
 
     model_digest: str
@@ -44,7 +42,6 @@ class RestartState(msgspec.Struct, frozen=True):
     resident: frozenset[ExpertId]
     demand: DemandCounts
     lengths: list[tuple[int, int]]
-    speeds: SavedSpeeds | None
 
     @property
     def age_s(self) -> float:

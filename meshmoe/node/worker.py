@@ -31,8 +31,8 @@ from meshmoe.node.coverage import Coverage
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.rates import MeasuredRates
-from meshmoe.node.measure.speed_watch import DiskWatch
 from meshmoe.node.measure.speeds import SpeedSource
+from meshmoe.node.measure.speeds_file import SpeedsFile
 from meshmoe.node.measure.warm_up import upload_weights, warm_up
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
@@ -117,19 +117,17 @@ class Worker:
     hub: HubFallback
     cpu: CpuContention
     rechecks: FileChecks
-    disk: DiskWatch | None
     settings: NodeSettings
     speeds: SpeedSource
+    rates: MeasuredRates
     memory: MemoryDriver
     gpu_room: GpuRoom | None
     context: ContextDriver
     warm: bool = False
     mtp_digest: str | None = None
-    rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rates = MeasuredRates(self.speeds, self.engine, self.placement, self.client)
         self.readiness = Readiness(
             self.coverage, self.custody, self.client, self.engine, self.placement, self.missing_bytes, self.maps_experts
         )
@@ -144,8 +142,6 @@ class Worker:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._warm_up, on_warm)
             nursery.start_soon(release_buffers, self.placement.peers)
-            if self.disk is not None:
-                nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
             await self.rates.run()
 
     def restart_state(self, model_digest: str) -> RestartState:
@@ -158,26 +154,20 @@ class Worker:
             resident=frozenset(self.pool.experts()),
             demand=self.placement.keeper.saved(now_s),
             lengths=list(self.serving.lengths),
-            speeds=self.rates.saved(),
         )
 
     def resume(self, state: RestartState) -> None:
-        """Continue from the counts and the measurements of the previous process. Call it before `run`."""
+        """Continue from the counts of the previous process. Call it before `run`."""
         self.custody.held_before = ExpertSet.of(state.resident)
         self.placement.keeper.restore(state.demand, time.monotonic() - state.age_s)
         self.serving.lengths.extend(state.lengths)
-        if state.speeds is not None and state.speeds.setup == self.rates.setup():
-            self.rates.restore(state.speeds)
-        else:
+        if self.rates.times is None:
             self.placement.planner.doubt_snapshot(time.monotonic())
 
     @property
     def moves_kv(self) -> bool:
         """Whether this node both offers and receives KV blocks."""
         return self.kv is not None and self.settings.kv_sharing == "on"
-
-    def _doubts_disk(self) -> bool:
-        return self.routes is not None and self.routes.is_disk_in_doubt
 
     async def _warm_up(self, on_warm: Callable[[], None]) -> None:
         while self.problem() is not None:
@@ -315,6 +305,7 @@ async def create_worker(
         plans = await trio.to_thread.run_sync(
             PlanFile, settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share
         )
+    speeds_file = await trio.to_thread.run_sync(SpeedsFile, settings.state_dir, source.manifest.model_digest)
     earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
     before = None if earlier is None else earlier.snapshot_for(node_run.node, custody.budget.memory_bytes)
     placement = PlacementDriver(
@@ -354,7 +345,7 @@ async def create_worker(
             custody.reloader.mark_damaged,
             partial(network.unit_client.fetch, peers=lambda: network.peers.nearest_first(network.peers.serving())),
         ),
-        disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
+        rates=MeasuredRates(speeds, engine, placement, speeds_file, files.directory if maps else None),
         cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
         settings=settings,
         speeds=speeds,

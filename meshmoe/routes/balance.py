@@ -18,6 +18,10 @@ from typing import NamedTuple
 MARGIN = 0.05
 """The share of the time that any change must save. A lower value follows noise, a higher one leaves speed unused."""
 
+MOVED_SHARE_MAX = 0.75
+"""A request leaves a viable route only for one that needs less than this share of the time, because it has to move its
+KV cache."""
+
 ROUTE_CHANGE_S = 1.0
 """What it takes a request to change its route, besides moving its KV cache. A higher value keeps longer prompts on the
 route of their decode steps."""

@@ -7,8 +7,6 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-import trio
-
 from meshmoe.core.config import LinkShape
 from meshmoe.network.peers import Peers
 from meshmoe.node.measure.calibration import ExpertTimes
@@ -37,19 +35,17 @@ class FixedSpeeds(SpeedSource):
     disk_rate_bytes_per_s: int = 100_000
     links: Mapping[str, LinkShape] = field(default_factory=dict)
 
-    async def expert_times(self, engine, peers, client, is_moving):
+    async def provisional_times(self, engine, peers, is_moving):
         byte_s = 1 / self.memory_bytes_per_s
-        while True:  # The GPU may fail, and the disk's rate arrives from another task.
-            gpu_byte_s = math.inf if engine.backend.gpu is None else byte_s / _GPU_FASTER
-            yield ExpertTimes(_CALL_S, byte_s, gpu_byte_s=gpu_byte_s, row_byte_s=ROW_SHARE * min(byte_s, gpu_byte_s))
-            await trio.sleep(1.0)
+        gpu_byte_s = math.inf if engine.backend.gpu is None else byte_s / _GPU_FASTER
+        yield ExpertTimes(_CALL_S, byte_s, gpu_byte_s=gpu_byte_s, row_byte_s=ROW_SHARE * min(byte_s, gpu_byte_s))
 
-    async def later_expert_times(self, engine, may_probe):
+    async def idle_times(self, engine, is_busy):
         return
         yield
 
-    async def watch_slowdown(self, engine, slowdown, may_probe):
-        await trio.sleep_forever()
+    def speed_watch(self, engine):
+        return None
 
     async def ram_row_byte_s(self, engine):
         return ROW_SHARE / self.memory_bytes_per_s
@@ -62,9 +58,6 @@ class FixedSpeeds(SpeedSource):
 
     def disk_bytes_per_s(self, directory):
         return self.disk_rate_bytes_per_s
-
-    def miss_percent(self, observed_percent):
-        return 100
 
     def cpu_times(self):
         return CpuTimes(time.monotonic(), cores=1, others_s=0.0)

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -76,6 +76,24 @@ class SharesRoutes(RemoteLayers, Protocol):
 
     def share_routes(self, backend: Backend) -> None:
         """Use this backend's ``routes`` and ``health`` from now on."""
+
+
+class Work(NamedTuple):
+    """The totals of the decode steps whose time shows this machine's speed. Any thread may read them.
+
+    Attributes:
+        layers: The layers that it has computed alone for a single row.
+        shared_bytes: The weights that it has read as a member of a group.
+        took_s: The time of both, without waits for peers.
+    """
+
+    layers: int = 0
+    shared_bytes: int = 0
+    took_s: float = 0.0
+
+    def plus(self, took_s: float, *, layers: int = 0, shared_bytes: int = 0) -> Work:
+        """Return the totals after another step."""
+        return Work(self.layers + layers, self.shared_bytes + shared_bytes, self.took_s + took_s)
 
 
 class Backend(ABC):
@@ -148,6 +166,7 @@ class Backend(ABC):
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.routes = RouteTable()
         self.health = RouteHealth()
+        self.work = Work()
         self.tokens_max_before = 0
         self.pauses = 1
         self.gpu_warning = ""
@@ -273,6 +292,11 @@ class Backend(ABC):
         With ``sequence``, this node's own group counts only if none of its members was left out. Safe on any thread.
         """
         return self.peer_followers(route)
+
+    @property
+    def is_group_held_up(self) -> bool:
+        """Whether new requests should bypass the group that this node leads."""
+        return False
 
     def peer_followers(self, route: Sequence[Pipeline]) -> tuple[LayerRange, ...]:
         """Like `followers`, but only for the groups that peers lead."""

@@ -3,9 +3,12 @@
 `choose` is called at admission, after prefill, after a failure, and whenever its inputs change. A request has a
 *current* route, and at most one *target* to which it will move.
 
-Its *destination* is the best `_Row` of one table, which has a row for each offered route and for each overflow one.
-The usual route has no privilege. Among rows of equal capacity and condition, the best is that on which the request
-would end first (`meshmoe.routes.balance`).
+A request that has begun stays on its route for as long as that works, whatever the load and the measured times do. It
+moves after a failure, when its route runs out of capacity or loses its experts, and after a long prompt.
+
+Otherwise its *destination* is the best `_Row` of one table, which has a row for each offered route and for each
+overflow one. The usual route has no privilege. Among rows of equal capacity and condition, the best is that on which
+the request would end first (`meshmoe.routes.balance`).
 
 The destination is its current route, unless its KV cache is elsewhere, or it begins elsewhere: on the route for long
 prompts, or from a standby copy. The destination is then its target.
@@ -27,14 +30,10 @@ from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.routes.balance import MARGIN, ROUTE_CHANGE_S, Balancer, RouteLoad, RouteOffer
+from meshmoe.routes.balance import MARGIN, MOVED_SHARE_MAX, ROUTE_CHANGE_S, Balancer, RouteLoad, RouteOffer
 
 _PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a request stops using pipelines."""
-
-_MOVED_SHARE_MAX = 0.75
-"""A request leaves a viable route only for one that needs less than this share of the time. Identical machines measure
-different speeds, and each move copies a KV cache."""
 
 _PIPELINE_SLOWER_MAX = 1.25
 """Long prompts follow each other on their route if it takes at most so many times as long as separate routes would,
@@ -47,6 +46,7 @@ class Reason(Enum):
     USUAL = "it is the fastest route"
     SPARE = "it ends sooner there, by the load and the cached prefix"
     SPLIT = "separate copies serve these many requests faster than the group"
+    HELD_UP = "a busy member is holding up the group"
     LONG_PROMPT = "a long prompt is faster there"
     UNFIT = "its length or its images rule out a faster route"
     FAILED = "a faster route has failed"
@@ -151,6 +151,7 @@ class Loads:
         lends_followers: Whether another request's long prompt is using this node's followers as stages.
         has_long_prompt: Whether a prompt is under way on the route for long prompts.
         planned: The work in each queue once the requests that are moving have arrived. By default, none is moving.
+        is_held_up: Whether this node's group is slower than its members' pipeline for the moment.
     """
 
     queues: Mapping[Route, RouteLoad] = field(default_factory=dict)
@@ -159,6 +160,7 @@ class Loads:
     lends_followers: bool = False
     has_long_prompt: bool = False
     planned: Mapping[Route, RouteLoad] | None = None
+    is_held_up: bool = False
 
     def bounds(self, route: Route) -> list[RouteLoad]:
         """Return the lesser and the greater of a queue's work now, and after the moves that are under way."""
@@ -219,6 +221,8 @@ class _Row(NamedTuple):
 
 def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> Choice:
     """Choose a request's routes, as the module's docstring describes."""
+    if (settled := _settled_route(table, needs, history, loads, avoided)) is not None:
+        return Choice(settled, cached_tokens=history.before.cached_tokens if history.before else 0)
     rows = _rows(table, needs, history, loads, avoided)
     best = min(rows, key=_Row.rank)
     usual = next(row for row in rows if not row.is_spare)
@@ -229,6 +233,10 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
         return AssignedRoute(reason, pipelines, followers, best.queue, bypasses_group)
 
     destination = assigned(_reason(best, usual, loads), best.pipelines)
+    if loads.is_held_up and best is usual and history.running_on is None:
+        fallback = table.fallback
+        if fallback is not None and _is_usable(fallback, needs, history, avoided):
+            destination = assigned(Reason.HELD_UP, fallback, bypasses_group=True)
     if history.has_standby and needs.has_room(()):
         start = assigned(Reason.STANDBY, ())._replace(followers=())
     elif table.prefill and (saved_s := _prefill_saved_s(table, best, needs, history, loads, avoided)):
@@ -242,6 +250,32 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
     if running_on.pipelines in table.offered(bypasses_group=loads.is_split):
         running_on = running_on._replace(queue=running_on.pipelines)
     return Choice(running_on, start, is_leaving=True, cached_tokens=best.cached_tokens)
+
+
+def _settled_route(
+    table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided
+) -> AssignedRoute | None:
+    """Return the route on which a request has begun, if it has no cause to leave that."""
+    route = history.running_on
+    if route is None or route.reason not in (Reason.USUAL, Reason.SPARE, Reason.SPLIT, Reason.HELD_UP):
+        return None
+    if history.has_standby or (history.before is not None and history.before.target is not None):
+        return None
+    if route.pipelines not in table or not _is_usable(route.pipelines, needs, history, avoided):
+        return None
+    bypasses_group = route.reason is Reason.HELD_UP or loads.is_split or loads.lends_followers
+    is_offered = route.pipelines in table.offered(bypasses_group=loads.is_split)
+    return route._replace(
+        followers=needs.followers_on(route.pipelines, bypasses_group=bypasses_group),
+        queue=route.pipelines if is_offered else table.usual,
+        bypasses_group=bypasses_group,
+    )
+
+
+def _is_usable(route: Route, needs: Needs, history: History, avoided: Avoided) -> bool:
+    """Return whether all of a route works, and has the capacity for a request."""
+    has_failed = history.failures > _PIPELINE_FAILURES_MAX or route in avoided.routes
+    return not has_failed and _working(route, avoided) == route and needs.can_take(route)
 
 
 def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> list[_Row]:
@@ -296,7 +330,7 @@ def _costs(
             # prompts of its own queue, which may be behind it or end at once. Until they are prefilled, nobody knows
             # how many responses it will share its steps with.
             beside = max(0.0, own.requests - 1) if history.is_decoding and not own.prompt_tokens else 0
-            return _MOVED_SHARE_MAX * RouteOffer(speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
+            return MOVED_SHARE_MAX * RouteOffer(speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
         # A response goes on while its KV cache is copied, but a prompt that has not begun waits for that.
         moved_tokens = 0 if history.is_decoding else history.computed_tokens
         copy_s = moved_tokens * min(speed.copy_s, speed.prefill_s)

@@ -3,10 +3,11 @@
 - The *usual* route decodes a single request fastest.
 - *Spare* routes share no node with it or with each other, and take the further requests of a burst.
 - The *prefill* route is the fastest for a long prompt, as a rule a pipeline through all nodes that have its layers.
+- *Former* routes were the usual one, and keep the requests that are running on them.
 - *Overflow* routes have larger KV caches than the usual one, however slow they are. They take what fits on no other.
 
 If this node leads a group, the usual route computes with it. The followers are then candidates only while this node
-*bypasses* its group: as spare routes in ``ungrouped``, or as stages of the prefill route.
+*bypasses* its group: as spare routes in ``ungrouped``, or as stages of the prefill route or of the *fallback*.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ class RouteTable:
         offers: The speed and load of the usual route, and then of each spare route. It may be empty if there is
             nothing to compare the usual route with.
         ungrouped: The same while this node bypasses its group; empty if that frees no further route.
+        former: The former routes.
+        fallback: The route of new requests while this node's group is held up; None if it leads none.
         prefill: The route for long prompts, if they have one of their own.
         prefill_bypasses_group: Whether that route uses this node's followers as stages.
         prefill_decodes_slowly: Whether a response should leave that route at once, so that its KV cache must be copied
@@ -49,6 +52,8 @@ class RouteTable:
     usual: Route = ()
     offers: Mapping[Route, RouteOffer] = field(default_factory=dict)
     ungrouped: Mapping[Route, RouteOffer] = field(default_factory=dict)
+    former: tuple[Route, ...] = ()
+    fallback: Route | None = None
     prefill: PrefillRoute | None = None
     prefill_bypasses_group: bool = False
     prefill_decodes_slowly: bool = True
@@ -72,7 +77,7 @@ class RouteTable:
     @property
     def has_peers(self) -> bool:
         """Whether any candidate is a pipeline."""
-        return bool(self.usual) or self.prefill is not None or self.width > 1
+        return bool(self.usual) or self.prefill is not None or self.fallback is not None or self.width > 1
 
     def offered(self, *, bypasses_group: bool) -> Mapping[Route, RouteOffer]:
         """Return the routes among which requests are spread. They include the usual one, unless there are none."""
@@ -81,4 +86,5 @@ class RouteTable:
 
     def __contains__(self, route: Route) -> bool:
         is_for_prompts = self.prefill is not None and route == self.prefill.pipelines
-        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.overflow)
+        others = *self.offers, *self.ungrouped, *self.former, *self.overflow
+        return is_for_prompts or route in (self.usual, self.fallback, *others)

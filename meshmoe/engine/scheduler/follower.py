@@ -61,6 +61,7 @@ class _Pass:
     def __init__(self, opens: GroupPass, batch: NativeBatch, stack: ExitStack) -> None:
         self.next_layer = opens.begin
         self.end = opens.end
+        self.is_decode = opens.decode
         self.batch = batch
         self.stack = stack
 
@@ -117,10 +118,16 @@ class Follower:
             if run.hidden:
                 current.batch.put_bytes(run.hidden)
         residents.refresh()
+        table = self._exchange.table
+        own_bytes = table.own_work
+        own_ns = table.own_ns
         found = compute_run(self._exchange, residents, None if current is None else current.batch.workspace, run)
         self._server.followed_s = perf_counter()
         if current is None or found is None or self._exchange.table.failure:
             return
+        if current.is_decode:
+            own_s = (table.own_ns - own_ns) / 1e9
+            self._backend.work = self._backend.work.plus(own_s, shared_bytes=table.own_work - own_bytes)
         # An expert that no member holds ends the run early, but only after that layer's KV cache is written.
         current.next_layer = abs(found)
         if current.next_layer > run.end:

@@ -223,7 +223,7 @@ class RouteQueues:
         self._balancer.keep_only({**table.offers, **table.ungrouped})
 
     def _review_split(self) -> None:
-        """Decide whether the followers serve as copies. When they begin to, they share the group's requests."""
+        """Decide whether the followers serve as copies. When they begin to, they share the waiting requests."""
         was_split = self._is_split
         prompts = list(map(_prompt_tokens, self._requests)) if self._table.ungrouped else []
         self._is_split = splits_group(self._table, prompts, is_split=was_split)
@@ -251,7 +251,15 @@ class RouteQueues:
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
         has_long_prompt = any(one.running and one.route.wanted.reason is Reason.LONG_PROMPT for one in self._due_tokens)
-        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned())
+        return Loads(
+            queues,
+            self._balancer,
+            self._is_split,
+            lends_followers,
+            has_long_prompt,
+            self._planned(),
+            self._backend.is_group_held_up,
+        )
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
         """Choose and assign a request's route. Without a choice from ``before``, ``loads`` must not count it."""

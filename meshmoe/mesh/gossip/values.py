@@ -105,7 +105,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     relays: bool = False
     """Whether its C library can send and receive decode steps (`meshmoe.engine.backends.native.relay`)."""
     hardware: Hardware = Hardware()
-    """For display, and for `cpu_kind`."""
+    """For display, and to recognize identical GPUs by."""
     mtp_digest: Digest | None = None
     """The digest of the multi-token prediction layer or assistant that peers can fetch from it."""
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
@@ -114,8 +114,6 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """Its API, for clients that move on from another node."""
     disk_bytes_per_s: PerSecond = 0
     """The measured read rate of the disk that it pages experts from, or 0 if not measured."""
-    miss_percent: Annotated[int, Meta(ge=1, le=MISS_PERCENT_MAX)] = 100
-    """What paging has cost its decode steps, in percent of the cost model's estimate."""
     memory_rows_per_s: PerSecond = 0
     """For a node with a GPU, the same as ``expert_rows_per_s`` for experts in RAM, or 0 if not yet measured."""
     slowdown_percent: Annotated[int, Meta(ge=100, le=100_000)] = 100
@@ -151,7 +149,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
 
 
 _MEASURED = (
-    *("expert_call_us", "expert_rows_per_s", "memory_rows_per_s", "miss_percent", "gpu_miss_percent"),
+    *("expert_call_us", "expert_rows_per_s", "memory_rows_per_s", "gpu_miss_percent"),
     *("read_bytes_per_s", "memory_bytes_per_s", "disk_bytes_per_s", "bus_bytes_per_s", "slowdown_percent"),
 )
 

@@ -1,16 +1,18 @@
 """The state machine that decides which group a node leads. It does no I/O.
 
 Every node predicts the same groups from the links and the experts' present holders
-(`meshmoe.mesh.placement.cost.groups`), and each leader invites its followers. A group ends when a member fails, when
-another arrangement saves the margin, or when it measures slower than the alternative. Its leader then withdraws its
-links to those members for a growing time, so that placement returns to a pipeline and stays there. While weights move,
-a group is neither judged nor changed.
+(`meshmoe.mesh.placement.cost.groups`), and each leader invites its followers. A group ends when a member fails, or when
+another arrangement saves the margin. While weights move, a group is neither judged nor changed.
+
+A group that measures slower than its members' pipeline is *held up*, as a rule by another program on one member. New
+requests then bypass it for a moment, but it does not end. If a member stays slow, that member's class changes
+(`meshmoe.mesh.speed_classes`). If the group stays slow on idle machines, its link to the slowest member is withdrawn.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -21,6 +23,10 @@ from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import mean_miss_times, miss_times, paged_shares
 from meshmoe.mesh.placement.cost.token_time import layer_times
 from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.speed_classes import LASTING_S
+
+HELD_UP_S = 10.0
+"""How long new requests bypass a group that is held up. Only requests can show whether it has recovered."""
 
 WAIT_S_MAX = 4 * 3600.0
 """The longest that a link is left unused or untimed."""
@@ -50,24 +56,24 @@ class Observed:
     """An event: the state of the group that this node leads.
 
     Attributes:
+        now_s: The time, in monotonic seconds.
         moving: Whether weights are moving.
         failure: The member with which an exchange has failed, and a description; otherwise None.
         gone: The members that are no longer able to be in a group.
         is_forced: Whether all members run with ``--groups always``.
-        slow_speedup: Its measured speed relative to one node's, if that is below `Lead.speedup_min`; otherwise None.
+        speedup: Its measured speed relative to one node's; None until enough steps have shown it.
         slowest: The follower with the least share of the work.
-        trial_speed: Its measured speed relative to the group that it has replaced, if that is lower; otherwise None.
-        move_s: For each follower, the time to send it as many bytes as this node's experts take.
+        is_busy: Whether other programs are using a member's cores.
     """
 
+    now_s: float
     moving: bool
     failure: tuple[NodeId, str] | None = None
     gone: Sequence[str] = ()
     is_forced: bool = False
-    slow_speedup: float | None = None
+    speedup: float | None = None
     slowest: NodeId | None = None
-    trial_speed: float | None = None
-    move_s: Mapping[NodeId, float] = field(default_factory=dict)
+    is_busy: bool = False
 
 
 @dataclass(frozen=True)
@@ -78,13 +84,11 @@ class Lead:
         members: The group's nodes, beginning with this one.
         layers: The model's layers that they compute.
         speedup_min: The least speed relative to this node's at which the group beats the alternative.
-        is_on_trial: Whether it must measure faster than the group that it replaces, which had fewer members.
     """
 
     members: tuple[NodeId, ...]
     layers: range
     speedup_min: float
-    is_on_trial: bool
 
 
 @dataclass(frozen=True)
@@ -108,22 +112,25 @@ class ForgetSpeed:
     """An effect: discard what the group has measured so far."""
 
 
+@dataclass(frozen=True)
+class Bypass:
+    """An effect: let new requests bypass the group for `HELD_UP_S`, and measure its speed anew."""
+
+
 type GroupEvent = Placed | Observed | Lead | Dissolve
-type GroupEffect = Lead | Dissolve | Withdraw | ForgetSpeed
+type GroupEffect = Lead | Dissolve | Withdraw | ForgetSpeed | Bypass
 
 
 def next_wait_s(least_s: float, last_wait_s: float, last_until_s: float, now: float) -> float:
-    """Return for how long to withdraw a link: briefly at first, and then four times as long as the last time."""
-    # The cause may have been a disturbance, for which the planner moves no weights:
-    # test_a_group_that_was_slow_once_is_tried_again_before_weights_move.
+    """Return for how long to withdraw a link: ``least_s`` at first, and then four times as long as the last time."""
     if now >= last_until_s + 10 * max(last_wait_s, least_s):
-        return min(least_s, SETTINGS.disturbance_s)
-    # A group that is always slow should cost little: test_a_group_that_is_always_slow_is_tried_only_a_few_times_a_day.
+        return least_s
+    # A member that keeps failing should cost little: test_a_member_that_always_fails_is_tried_only_a_few_times_a_day.
     return min(WAIT_S_MAX, max(least_s, 4 * last_wait_s))
 
 
 class Withdrawal:
-    """Whether the link to a peer's run is offered for groups, or for how long it is withdrawn and until when."""
+    """Whether the link to a peer's run may carry a group, or for how long it is withdrawn and until when."""
 
     problem_wait_s = 0.0
     problem_until_s = -np.inf
@@ -133,7 +140,7 @@ class Withdrawal:
     """Whether either end is slower than usual for now."""
 
     def withdraw(self, least_s: float, now: float) -> None:
-        """Stop offering the link, for as long as `next_wait_s` says."""
+        """Stop using the link, for as long as `next_wait_s` says."""
         self.problem_wait_s = next_wait_s(least_s, self.problem_wait_s, self.problem_until_s, now)
         self.problem_until_s = now + self.problem_wait_s
 
@@ -144,9 +151,10 @@ class Withdrawal:
         self.is_slowed = is_slowed
 
     def may_offer(self, ends: Iterable[NodeInfo | None], now: float) -> bool:
-        """Follow the speeds that the link's ends have published, and return whether it may be offered."""
+        """Follow the speeds that the link's ends have published, and return whether plans may count on it."""
         self.follow_slowdown(is_slowed=any(info is not None and info.slowdown_percent > 100 for info in ends))
-        return now >= self.problem_until_s
+        # Weights would move and then move back: test_a_short_pause_of_a_link_is_hidden_from_plans.
+        return now >= self.problem_until_s or self.problem_wait_s < LASTING_S
 
 
 class GroupMachine:
@@ -162,7 +170,9 @@ class GroupMachine:
         self._node = node
         self._moe = list(moe_layers)
         self._tied = tied
-        self._replaced: Lead | None = None
+        self._held_up_s = 0.0
+        """For how long requests have bypassed the group since it was last fast, or since a member was last busy."""
+        self._bypassed_until_s = -np.inf
         self.group: Lead | None = None
         self.predicted: dict[NodeId, float] = {}
 
@@ -181,7 +191,7 @@ class GroupMachine:
 
     def _end(self, reason: str) -> Dissolve:
         self.group = None
-        self._replaced = None
+        self._held_up_s = 0.0
         return Dissolve(reason)
 
     # -- ending a group ----------------------------------------------------------------------------------------------
@@ -197,27 +207,20 @@ class GroupMachine:
         # test_a_third_machine_disturbs_nothing_and_takes_over_after_a_crash.
         if seen.moving:
             return [ForgetSpeed()]
-        if seen.is_forced:
+        if seen.is_forced or seen.speedup is None or seen.now_s < self._bypassed_until_s:
             return []
-        # A further member can slow down a group that is still faster than one node:
-        # test_a_further_member_that_slows_the_group_is_left_out.
-        if seen.trial_speed is not None and self._replaced is not None:
-            causes = [member for member in group.members if member not in self._replaced.members]
-            problem = f"the group measured {seen.trial_speed:.2f}× its speed without {', '.join(causes)}"
-        # The measurement outranks the prediction: test_a_group_that_measures_slow_is_not_tried_again_soon.
-        elif seen.slow_speedup is not None and seen.slowest is not None:
-            causes = [seen.slowest]  # It may be the only cause, so the others get another chance.
-            problem = f"the group measured {seen.slow_speedup:.2f}× the speed of one node"
-        else:
+        if seen.speedup >= group.speedup_min:
+            self._held_up_s = 0.0
             return []
-        effects: list[GroupEffect] = []
-        for member in causes:
-            # Each new trial moves experts: test_a_group_that_measures_slow_is_not_tried_again_soon.
-            wait_s = min(SETTINGS.repaid_s, SETTINGS.group_retry_moves * seen.move_s[member])
-            # The prediction that formed the group would form it again at once:
-            # test_a_group_that_is_always_slow_is_tried_only_a_few_times_a_day.
-            effects.append(Withdraw(member, problem, max(SETTINGS.group_slow_s, wait_s)))
-        return [*effects, self._end(problem)]
+        # Other programs come and go: test_a_busy_member_never_ends_a_group.
+        self._held_up_s = 0.0 if seen.is_busy else self._held_up_s + HELD_UP_S
+        # The measurement outranks the prediction: test_a_group_that_stays_slow_on_idle_machines_ends.
+        if self._held_up_s < LASTING_S or seen.slowest is None:
+            self._bypassed_until_s = seen.now_s + HELD_UP_S
+            return [Bypass()]
+        problem = f"the group measured {seen.speedup:.2f}× the speed of one node"
+        # The slowest member may be the only cause, so the others stay available.
+        return [Withdraw(seen.slowest, problem, SETTINGS.repaid_s), self._end(problem)]
 
     # -- choosing a group --------------------------------------------------------------------------------------------
 
@@ -233,16 +236,12 @@ class GroupMachine:
         if (group := self.group) is not None:
             if self._should_stay(group, best, placed, plain_s):
                 return []
-            ended = self._end("another arrangement is faster")
-            self._replaced = group
-            return [ended]
+            return [self._end("another arrangement is faster")]
         if best is None or best.members[0] != me or placed.is_follower:
             return []
         members = tuple(mesh.nodes[at] for at in best.members)
         layers = self._model_layers(best.layers)
-        former = self._replaced
-        is_on_trial = former is not None and former.layers == layers and set(former.members) < set(members)
-        return [Lead(members, layers, _speedup_min(mesh, best.members), is_on_trial)] if layers else []
+        return [Lead(members, layers, _speedup_min(mesh, best.members))] if layers else []
 
     def _should_stay(self, group: Lead, best: Group | None, placed: Placed, plain_s: Floats) -> bool:
         mesh = placed.mesh

@@ -6,7 +6,7 @@ A node's drivers and the life-cycle simulator both use it, so the simulator deci
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -18,7 +18,8 @@ from meshmoe.mesh.gossip.values import Grouping
 from meshmoe.mesh.gossip.view import NodeView, View
 from meshmoe.mesh.placement.cost.inputs import UNKNOWN, Link, Mask, MeshCosts, ModelBytes, OwnUse
 from meshmoe.mesh.placement.messages import as_set
-from meshmoe.mesh.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
+from meshmoe.mesh.placement.view import MovingSignal, PlannerView, link_class, planner_view_of, resident_experts
+from meshmoe.mesh.speed_classes import SteadyLink
 
 _PLAN_REFRESH_S = 10.0
 """Interval at which the planner gets fresh link and demand figures, which change without a notification. An
@@ -30,9 +31,6 @@ GROUP_REFRESH_S = 10.0
 
 _MOVING_REFRESH_S = 3.0
 """Interval at which routes and groups follow arriving weights. Each pass takes time in proportion to all experts."""
-
-_LINK_FACTOR = 1.5
-"""Routes follow a link at once when its round trip or its bandwidth has changed by this factor."""
 
 
 @dataclass
@@ -56,6 +54,7 @@ class MeshObserver:
 
     Attributes:
         moving: The signal that weights are moving.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -65,14 +64,20 @@ class MeshObserver:
         view: View,
         link: Callable[[NodeId], Link | None],
         clock: Callable[[], float],
+        path: Callable[[NodeId], object] = lambda _: None,
     ) -> None:
-        """``link`` returns this node's measurement of a link, if any, and ``clock`` returns monotonic seconds."""
+        """``link`` returns this node's measurement of a link, if any, and ``clock`` returns monotonic seconds.
+
+        The result of ``path`` changes when a peer is reached over another link, for which earlier values do not hold.
+        """
         self.moving = MovingSignal()
         self._node = node
         self._model = model
         self._view = view
-        self._link = link
-        self._clock = clock
+        self._measured_link = link
+        self._links: dict[NodeId, tuple[object, SteadyLink]] = {}
+        self._path = path
+        self.clock = clock
         self._plan = _Decision()
         self._routes = _Decision()
         self._group = _Decision()
@@ -83,13 +88,23 @@ class MeshObserver:
     @property
     def is_moving(self) -> bool:
         """Whether weights are moving, so that estimates must hold still; see `MovingSignal`."""
-        now_s = self._clock()
+        now_s = self.clock()
         self.moving.observe(self._view.nodes, self._view.arrivals_version, now_s)
         return self.moving.is_set(now_s)
 
+    def link(self, peer: NodeId) -> Link | None:
+        """Return the link to a peer without its passing changes, or None if it has not been measured."""
+        if (measured := self._measured_link(peer)) is None:
+            self._links.pop(peer, None)
+            return None
+        path = self._path(peer)
+        if peer not in self._links or self._links[peer][0] != path:
+            self._links[peer] = path, SteadyLink()
+        return self._links[peer][1].update(*measured, self.clock())
+
     def holders_version(self) -> int:
         """Return a number that changes with the experts' holders, but only every few seconds during a long move."""
-        now_s = self._clock()
+        now_s = self.clock()
         if self.moving.lasted_s(now_s) > _MOVING_REFRESH_S:
             return -1 - int(now_s / _MOVING_REFRESH_S)
         return self._view.holders_version
@@ -126,8 +141,8 @@ class MeshObserver:
         holders = (self._view.nodes.get(name) for name in self._view.holders(arriving) if name != self._node)
         return any(holder is not None and not holder.suspect for holder in holders)
 
-    def may_probe(self, slowdown: float) -> bool:
-        """Return whether to probe this node's speed. Without peers, only the status needs it, to end a ``slowdown``."""
+    def may_sample(self, slowdown: float) -> bool:
+        """Return whether to watch this node's speed. Without peers, only the status needs it, to end a ``slowdown``."""
         has_peers = any(name != self._node and _is_staying(view) for name, view in self._view.nodes.items())
         return (has_peers or slowdown > 1) and not self.is_moving
 
@@ -138,7 +153,7 @@ class MeshObserver:
     def prepare_view(self, use: OwnUse, *, timing: bool) -> Callable[[], PlannerView]:
         """Take a snapshot, and return a function for any thread that makes a `planner_view` of it."""
         views = dict(self._view.nodes)
-        links = {name: self._link(name) for name in views if name != self._node}
+        links = {name: self.link(name) for name in views if name != self._node}
         is_moving = self.is_moving
         return lambda: replace(
             planner_view_of(self._node, self._model, views, links.get, use), timing=timing, moving=is_moving
@@ -170,9 +185,9 @@ class MeshObserver:
             (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
             for name, view in self._view.nodes.items()
         ]
-        are_linked = all(self._link(name) is not None for name in self._view.nodes if name != self._node)
+        are_linked = all(self.link(name) is not None for name in self._view.nodes if name != self._node)
         inputs = seen, are_linked, demand_version, self.is_moving
-        return self._plan.renew(inputs, self._clock(), _PLAN_REFRESH_S if is_active else math.inf)
+        return self._plan.renew(inputs, self.clock(), _PLAN_REFRESH_S if is_active else math.inf)
 
     def take_route_news(self, *, computes: bool, has_requests: bool, is_resting: bool = False) -> bool:
         """Return whether routes are due. Gossip changes constantly, but rarely affects them.
@@ -188,12 +203,10 @@ class MeshObserver:
         if (self.is_moving or not is_complete or is_resting) and not has_requests and are_usable:
             return False
         self._was_complete = is_complete
-        links = {name: self._link(name) or UNKNOWN for name in peers}
-        if links.keys() != self._routed_links.keys() or _differ(links, self._routed_links):
-            self._routed_links = links
+        self._routed_links = {name: link_class(self.link(name) or UNKNOWN) for name in peers}
         published = [(view.info, view.load and view.load.longest_route) for view in self._view.nodes.values()]
         inputs = self.holders_version(), is_complete, self._routed_links, self.groups(), published
-        return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S if computes else math.inf)
+        return self._routes.renew(inputs, self.clock(), ROUTE_REFRESH_S if computes else math.inf)
 
     def postpones_group(self, *, computes: bool, is_resting: bool) -> bool:
         """Return whether a decision on this node's group must wait. The arguments are as for `take_route_news`."""
@@ -205,16 +218,11 @@ class MeshObserver:
         seen = [(view.group, view.info) for view in self._view.nodes.values()]
         inputs = self.holders_version(), seen, own_part, self.is_moving
         # Demand changes without a notification, but only while tokens are generated.
-        return self._group.renew(inputs, self._clock(), GROUP_REFRESH_S if decodes else math.inf)
+        return self._group.renew(inputs, self.clock(), GROUP_REFRESH_S if decodes else math.inf)
 
     def retry_group(self) -> None:
         """Make the group due again, because the last decision could not be carried out."""
         self._group.inputs = None
-
-
-def _differ(links: Mapping[NodeId, Link], before: Mapping[NodeId, Link]) -> bool:
-    pairs = (pair for name, link in links.items() for pair in zip(link, before[name], strict=True))
-    return any(max(pair) > _LINK_FACTOR * min(pair) for pair in pairs)
 
 
 def _is_staying(view: NodeView) -> bool:

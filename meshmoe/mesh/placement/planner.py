@@ -9,8 +9,8 @@
                                                      <- yes     and waits; or it replies "loss", "busy" or "old"
                                                  DECISION ->    all apply it if all said yes, and otherwise none does
 
-A change is one of the members or their plans, of a node's workload, or of the present plan's predicted time by the
-margin. While there are requests, a search also follows every few minutes.
+A change is one of the members or their plans, of a class of speed, of a link, or of a node's workload. No timer starts
+a search, and every search has the same seed, so equal facts give an equal plan.
 While weights move, and after a restart (`restart_hold`), a plan that works is left alone.
 
 Plans are gossiped, so each planning pass starts from the previous result. Views differ, but a proposer must see a gain
@@ -21,10 +21,9 @@ A plan only says where weights should be. Custody decides when they may be dropp
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
 
 import msgspec
 import networkx as nx
@@ -37,7 +36,6 @@ from meshmoe.mesh.gossip.values import Plan, PlanMove
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.token_time import layers_held
-from meshmoe.mesh.placement.disturbances import Disturbances
 from meshmoe.mesh.placement.events import (
     Changed,
     Follow,
@@ -62,7 +60,7 @@ from meshmoe.mesh.placement.messages import (
 )
 from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import NodeSnapshot, PlannerSnapshot, RestartHold
-from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_plan, shrunk, works
+from meshmoe.mesh.placement.search.plan import best_plan, first_plan, shrunk, works
 from meshmoe.mesh.placement.searches import Searches
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
@@ -107,6 +105,11 @@ class _Promise:
     move: PlanMove | None
 
 
+def _search_rng() -> np.random.Generator:
+    """Return the source of a search's starts, which is the same on every node and for every search."""
+    return np.random.default_rng(0)
+
+
 def _patience(proposal: PlanProposal) -> float:
     """Return the factor on a proposal's time limits. With more nodes, each takes longer to judge it."""
     return max(1.0, len(proposal.rows) / 4)
@@ -129,7 +132,7 @@ class Planner:
         Args:
             node: This node.
             model: The sizes of the model's weights.
-            rng: Chooses the search's starts and the proposals' ids.
+            rng: Chooses the proposals' ids, and the pauses after a collision.
             now: Monotonic seconds.
             last: The node's experts by the last plan of its previous run, if it has about as much memory as then.
             before: The `snapshot` of that run if it has ended with a requested restart, and otherwise its `settled`.
@@ -145,7 +148,6 @@ class Planner:
         self._view: PlannerView | None = None
         self._mesh: MeshCosts | None = None
         """The costs of that view, once they have been needed."""
-        self._disturbances = Disturbances()
         self._hold = RestartHold()
         if before is not None:
             self._hold.begin(before, now)
@@ -158,11 +160,8 @@ class Planner:
         self._plans_for_others = True
         self._has_awaited_move = False
         """Whether the last pass was put off because weights were moving. The next need not wait for calm again."""
-        self._planned_s = -np.inf
-        self._planned_cost_s: Callable[[], float] | None = None
-        """When this node last found no better plan, and the cost of the plan then. None while a pass is pending."""
-        self._priced_view: PlannerView | None = None
-        """The last view in which it has priced that plan. News from other neighborhoods changes no price."""
+        self._planned_view: PlannerView | None = None
+        """The view for which this node last found no better plan. None while a pass is pending."""
         self._replan_s = self._follow_s = np.inf
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
@@ -210,8 +209,7 @@ class Planner:
         out: list[PlannerEffect] = []
         match event:
             case PlannerView():
-                # Weights would move and then move back: test_a_short_disturbance_moves_no_weights.
-                self._see(self._disturbances.hide(event, now), now)
+                self._see(event, now)
             case MessageReceived():
                 self._hear(event.peer, event.message, now, out)
             case PeerRestarting():
@@ -279,12 +277,12 @@ class Planner:
         if self._node not in machines:  # it is leaving
             self._cause = ()
             self._replan_s = np.inf
-        elif cause != self._cause or (self._replan_s == np.inf and self._is_outdated(view, now)):
+        elif cause != self._cause or (self._replan_s == np.inf and self._is_outdated(view)):
             self._state = self._digest(view)
             is_calm = cause == self._cause and self._has_awaited_move
             self._replan_s = now + self._wait_s(view, now, gone=has_lost_plans, is_calm=is_calm)
             self._cause = cause
-            self._planned_cost_s = None
+            self._planned_view = None
             self.quiet = False
             self._follow_s = min(self._follow_s, now + _FOLLOW_S)
 
@@ -298,29 +296,18 @@ class Planner:
         state = sorted(self._present().nodes.items()), self._wired, sorted(view.unmeasured)
         return hashlib.blake2b(msgspec.msgpack.encode(state), digest_size=16).digest()
 
-    def _is_outdated(self, view: PlannerView, now: float) -> bool:
+    def _is_outdated(self, view: PlannerView) -> bool:
         """Return whether a pass is needed although the members and their plans are the same."""
         # Moving weights disturb every measurement: test_disturbed_speeds_cause_no_planning_pass_while_weights_move.
         if view.moving:
             return False
-        if self._planned_cost_s is None:
+        if self._planned_view is None:
             return True
         # Layer ranges cost the same for every workload: test_a_new_workload_is_planned_for_within_a_minute.
         if view.use.version != self.use_version:
             return True
-        # A better plan can appear while the current one costs the same:
-        # test_a_busy_mesh_plans_again_although_its_plan_costs_the_same.
-        if now >= self._planned_s + SETTINGS.review_s and view.busy:
-            return True
-        if self._priced_view is not None and view.has_same_costs(self._priced_view):
-            return False
-        self._priced_view = view
-        mesh, current = self._placement(view)
-        # A drift of the predicted time shows that speeds or the workload have changed:
-        # test_a_drift_away_from_the_plan_causes_a_planning_pass.
-        lower_s, higher_s = sorted([cost_s(mesh, current, current), self._planned_cost_s()])
-        # New nodes keep measuring, and no request gains yet: test_an_idle_mesh_does_not_search_for_each_measurement.
-        return SETTINGS.is_faster(lower_s * (1.0 if view.busy else 1 + SETTINGS.reshuffle_margin), higher_s)
+        # A better plan can appear while the current one costs the same: test_only_a_changed_fact_starts_a_search.
+        return not view.has_same_facts(self._planned_view)
 
     def _is_back(self, now: float) -> bool:
         """Return whether the nodes and plans are those from before a recent restart."""
@@ -431,7 +418,7 @@ class Planner:
         # Another search would move weights for a restart: test_restarts_in_turn_change_no_plan.
         if before is not None and self._is_back(now) and works(mesh, current):
             if (before.wired, before.use_version) == (self._wired, view.use.version):
-                self._rest(view, mesh, current, now)
+                self._rest(view, mesh, current)
             return
         if not self.version and self._last is None:
             self._plan_first(view, now, out)
@@ -464,12 +451,12 @@ class Planner:
         self._hold.end()
         # All would find about the same: test_a_change_costs_a_search_or_two_however_many_nodes_there_are.
         if self._is_searched(view):
-            self._rest(view, mesh, current, now)
+            self._rest(view, mesh, current)
         elif self._may_search(view, now, out):
-            proposed, gain = best_plan(mesh, current, self._rng)
+            proposed, gain = best_plan(mesh, current, _search_rng())
             # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
             if gain < SETTINGS.margin:
-                self._rest(view, mesh, current, now)
+                self._rest(view, mesh, current)
             else:
                 movers = np.flatnonzero((proposed != current).any(axis=(1, 2)))
                 self._propose(
@@ -482,7 +469,7 @@ class Planner:
         if len(newcomers) > 1 and not self._may_search(view, now, out):
             return
         mesh, current = self._placement(view)
-        proposed = first_plan(mesh, current, [mesh.nodes.index(name) for name in newcomers], self._rng)
+        proposed = first_plan(mesh, current, [mesh.nodes.index(name) for name in newcomers], _search_rng())
         rows = zip(mesh.nodes, proposed, current, strict=True)
         # If they do not accept it, this node begins without them: test_a_new_node_does_not_wait_for_a_silent_one.
         self._plans_for_others = False
@@ -529,12 +516,10 @@ class Planner:
         rows = proposal.rows.items()
         return all(name in view.graph and versions.get(NodeId(name), 0) == row.version for name, row in rows)
 
-    def _rest(self, view: PlannerView, mesh: MeshCosts, current: Mask, now: float) -> None:
+    def _rest(self, view: PlannerView, mesh: MeshCosts, current: Mask) -> None:
         """Keep the present plan until something changes, and update what the status says about it."""
         self._replan_s = np.inf
-        self._planned_s = now
-        self._planned_cost_s = cache(partial(cost_s, mesh, current, current))  # An idle node never needs it.
-        self._priced_view = view
+        self._planned_view = view
         self.quiet = True
         self.use_version = view.use.version
         self.settled = self._present()
@@ -617,7 +602,7 @@ class Planner:
             self._decide(proposal, now, out, done=False)
         # Asking again would get the same answer. That peer may find a plan that all accept.
         if answer == "loss" and self.version and self._view is not None and self._node in self._view.graph:
-            self._rest(self._view, *self._placement(self._view), now)
+            self._rest(self._view, *self._placement(self._view))
             out += self.searches.end(self._state, dissenter=peer)
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:

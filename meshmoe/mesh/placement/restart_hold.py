@@ -1,6 +1,6 @@
 """Keeps a planner from searching again after a restart or a power cut that has changed nothing. It does no I/O.
 
-The search is randomized, and a restart disturbs the measurements of speeds and links. A pass would therefore often find
+A restart disturbs the measurements of links, and its nodes come back one by one. A pass would therefore often find
 a gain that was not there before, and move weights for it. So the planner takes a snapshot before a requested restart,
 and keeps that of its last pass for any other. If the mesh comes back alike, the result of its last pass still stands.
 Passes that have another cause, such as a new workload, wait until the disturbance is over.

@@ -3,11 +3,13 @@
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
 (`meshmoe.routes.balance`). A pipeline has one cut for all loads (`meshmoe.mesh.placement.cuts`).
 
-A group suits the decode steps of a few requests. So its leader also gets routes
-that bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
+A group suits the decode steps of a few requests. So its leader also gets routes that bypass the group: a pipeline
+through the members for long prompts, each member by itself for bursts, and the fastest route without the group for when
+a busy member holds it up.
 
 Layers and hops are priced as for a plan, but with the experts where they are now. A route replaces the present one only
-if it saves the margin, because running requests then have to move their KV cache.
+if it saves the margin, because cached prefixes are on the present one. Running requests stay on a former route unless
+it has become far slower, as when its experts have left.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from meshmoe.mesh.placement.cost.routing import choose_route, time_of
 from meshmoe.mesh.placement.cost.token_time import LayerCosts, layer_costs
 from meshmoe.mesh.placement.cuts import StagePrices
 from meshmoe.mesh.placement.settings import SETTINGS
-from meshmoe.routes.balance import RouteSpeed
+from meshmoe.routes.balance import MOVED_SHARE_MAX, RouteSpeed
 from meshmoe.routes.stages import CPU_CHUNK_ROWS_MAX, PipelineCosts
 
 _SPARE_ROUTES_MAX = 7
@@ -86,14 +88,12 @@ class Routes(NamedTuple):
         decode: The node that computes each layer of a decode step, and of a short prompt.
         prefill: The route for long prompts, if that differs.
         token_s: The predicted time of a decode step without queues and overheads.
-        paging_s: The part of it in which this node reads its disk.
         paging: The nodes that read experts from their disks in decode steps.
     """
 
     decode: tuple[NodeId, ...] = ()
     prefill: PrefillChoice | None = None
     token_s: float = 0.0
-    paging_s: float = 0.0
     paging: frozenset[NodeId] = frozenset()
 
 
@@ -137,7 +137,9 @@ class Router:
         routes: The result of the last `update`. At first, it has no route.
         speeds: The speeds of the route of the decode steps, and then of each spare route.
         ungrouped_speeds: The same while this node bypasses its own group; empty if that frees no further route.
-        prefill_bypasses_group: Whether the route for long prompts does so.
+        former: The earlier routes of the decode steps on which running requests may stay.
+        fallback: The route of the decode steps without this node's own group; empty if it has none to bypass.
+        prefill_bypasses_group: Whether the route for long prompts bypasses that group.
         prefill_decodes_slowly: Whether that route is far slower than the usual one in decode steps.
         head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
@@ -159,6 +161,8 @@ class Router:
         self.routes = Routes()
         self.speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
         self.ungrouped_speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
+        self.former: list[tuple[NodeId, ...]] = []
+        self.fallback: tuple[NodeId, ...] = ()
         self.prefill_bypasses_group = False
         self.prefill_decodes_slowly = True
         self.head_s = 0.0
@@ -180,7 +184,9 @@ class Router:
         tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
         usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
         route = self._balanced(mesh, usual, route)
-        ungrouped = self._without_own_group(mesh, costs, route, tokens)
+        alone = self._without_own_group(mesh, costs, route, tokens)
+        self.fallback = () if alone is None else self._fallback(mesh, alone)
+        ungrouped = alone if self._holds_own_group(mesh, costs, route) else None
         prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
         self.prefill_bypasses_group = prefill is not None
         prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
@@ -194,6 +200,7 @@ class Router:
         decode = tuple(mesh.nodes[node] for node in route)
         for_prompts = decode if prefill is None else prefill.nodes
         self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
+        self.former = self._former_routes(mesh, usual, route)
         self.overflow = self._overflow_routes(mesh, costs, layer_s, route)
         at = route[self._is_moe]
         layers = np.arange(len(at))
@@ -203,7 +210,6 @@ class Router:
             decode=decode,
             prefill=prefill,
             token_s=float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s),
-            paging_s=float(waits_s[home]),
             paging=frozenset(mesh.nodes[node] for node in np.flatnonzero(waits_s)),
         )
         return self.routes
@@ -229,18 +235,27 @@ class Router:
         return costs
 
     def _without_own_group(self, mesh: MeshCosts, costs: LayerCosts, route: Ints, tokens: int) -> _Prices | None:
-        """Price the layers as if this node led no group. Returns None if it has none that it may and can bypass."""
+        """Price the layers as if this node led no group. Returns None if it has none that it may bypass."""
         home = mesh.nodes.index(self._node)
         own = next((group for group in costs.groups if group.members[0] == home), None)
         if own is None or mesh.always_grouped.issuperset(mesh.nodes[member] for member in own.members):
             return None
-        is_whole = (costs.held[home] | ~mesh.model.exists).all(axis=1)
-        is_here = route[self._is_moe] == home
-        if not is_here[own.layers].any() or not is_whole[own.layers][is_here[own.layers]].all():
+        if home not in route[self._is_moe][own.layers]:
             return None
         alone = layer_costs(mesh, costs.held, [group for group in costs.groups if group is not own], costs.on_gpu)
         layer_s = self._all_layers(alone.choices.layer_s[home], mesh.trunk_s)
         return _Prices(alone, layer_s, PromptCosts(mesh, alone, tokens))
+
+    def _holds_own_group(self, mesh: MeshCosts, costs: LayerCosts, route: Ints) -> bool:
+        """Return whether this node has all experts of the layers that it computes with its group."""
+        home = mesh.nodes.index(self._node)
+        is_whole = (costs.held[home] | ~mesh.model.exists).all(axis=1)
+        is_fine = is_whole | (route[self._is_moe] != home)
+        return all(is_fine[group.layers].all() for group in costs.groups if group.members[0] == home)
+
+    def _fallback(self, mesh: MeshCosts, alone: _Prices) -> tuple[NodeId, ...]:
+        route = self._choose(mesh, alone.layers, mesh.hop_s, alone.layer_s, self.fallback)
+        return tuple(mesh.nodes[node] for node in self._balanced(mesh, alone, route))
 
     def _describe(
         self,
@@ -334,6 +349,17 @@ class Router:
             elif not is_present:
                 break
         return spares
+
+    def _former_routes(self, mesh: MeshCosts, prices: _Prices, usual: Ints) -> list[tuple[NodeId, ...]]:
+        """Return the earlier usual routes from which a running request would gain too little by moving."""
+        usual_s = self._token_s(mesh, prices, usual)
+        earlier = (nodes for nodes in (self.routes.decode, *self.former) if nodes and set(nodes) <= set(mesh.nodes))
+        routes = {nodes: self._places(mesh, nodes) for nodes in earlier}
+        return [
+            nodes
+            for nodes, route in routes.items()
+            if (route != usual).any() and usual_s > MOVED_SHARE_MAX * self._token_s(mesh, prices, route)
+        ]
 
     def _overflow_routes(
         self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, route: Ints

@@ -26,8 +26,7 @@ class _PlacementConfig:
             Identical machines measure different speeds, and a higher value sends them each other's layers.
         spare_slower_max: A spare route gets no requests if it decodes this many times as slowly as the usual one. A
             response's length is unknown, so a higher value risks that a long one ends a burst late.
-        disturbance_s: How long speeds must have changed before weights move for it. A lower value moves them for a
-            short burst of other work, or for what a restart does to the measurements.
+        disturbance_s: How long a restart may take before the nodes plan without regard to the earlier plan.
         memory_change: A restarted node whose capacity has changed by more than this share plans anew. The default
             capacity varies a little.
         settle_s: The longest that estimates hold still after weights have moved, so that caches are warm again.
@@ -42,13 +41,10 @@ class _PlacementConfig:
         hearing_s_max: The longest that a new node waits to learn of all others before its first plan.
         first_plan_s_max: The longest that it waits for the next of the others that are starting, and for its links to
             be timed. Both decide what it fetches, so a lower value makes it fetch experts only to exchange them.
-        review_s: The interval at which a busy node plans although nothing has changed. Each pass takes CPU time.
         answer_s: How long a proposer waits for the replies of a few nodes.
         promise_s: How long a node that has accepted waits for the decision. It must exceed ``answer_s``.
         neighbors: The least number of nodes in a neighborhood. More take longer to plan for, and find better plans.
         group_failed_s: The first pause before a member that has failed is invited again.
-        group_slow_s: The least pause before a group that has measured slow twice is tried again.
-        group_retry_moves: Trying it again moves its experts. The pause is at least this many times as long as that.
     """
 
     margin: float = MARGIN
@@ -67,13 +63,10 @@ class _PlacementConfig:
     search_s_max: float = 20.0
     hearing_s_max: float = 1.5
     first_plan_s_max: float = 6.0
-    review_s: float = 300.0
     answer_s: float = 6.0
     promise_s: float = 9.0
     neighbors: int = 12
     group_failed_s: float = 1.0
-    group_slow_s: float = 120.0
-    group_retry_moves: float = 50.0
     spare_slower_max: float = 4.0
     disturbance_s: float = 60.0
     memory_change: float = 0.1

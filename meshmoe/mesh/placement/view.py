@@ -1,4 +1,7 @@
-"""What one node knows about the mesh: the graph that it plans with, built from gossip and its own measurements."""
+"""What one node knows about the mesh: the graph that it plans with, built from gossip and its own measurements.
+
+All speeds in it are classes (`meshmoe.mesh.speed_classes`), and its nodes are sorted by name.
+"""
 
 from __future__ import annotations
 
@@ -32,23 +35,22 @@ from meshmoe.mesh.placement.cost.inputs import (
 from meshmoe.mesh.placement.cost.routing_sample import sample_of
 from meshmoe.mesh.placement.neighborhood import SITE_RTT_S, neighborhood
 from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.speed_classes import RTT_NOISE_S, SLOW_FACTOR, rtt_class, speed_class
 from meshmoe.routes.stages import ROW_SHARE
 
 _UNMEASURED_SLOWER = 20.0
 """About how much slower the weakest machine of a home is than the strongest."""
 
-_NOISE_FACTOR_MAX = 1.5
-"""Identical machines have measured speeds that differ by a factor of 1.36. A larger one has a lasting cause, such as a
-battery's power limit."""
-
-_RTT_NOISE_S = 0.75e-3
-"""Waking a sleeping or busy CPU makes the round trips of identical links differ by up to this much."""
+_GIGABIT_BYTES_PER_S = 125e6
 
 _SETTLE_S_MIN = 2.0
 """Even a single expert's move is signalled for this long, so that everything that polls the signal notices it."""
 
 _SETTLE_SHARE = 0.25
 """The signal outlasts a move by this share of its time."""
+
+_DEMAND_SHARE_MIN = 0.05
+"""Changes below this share of all requests are no cause for a search."""
 
 _RATES = np.array(RATES)
 
@@ -100,6 +102,8 @@ class PlannerView:
         timing: Whether a link on which this node could be in a group has not been timed yet.
         moving: Whether estimates must hold still; see `MovingSignal`.
         unmeasured: The nodes that have yet to measure their speed, for which they need their first experts.
+            One that is identical to a measured machine has that one's speeds meanwhile, and is not among them.
+        cramped: The nodes whose KV cache is too small for a group's member, which keeps that of all running requests.
     """
 
     graph: nx.Graph[NodeId]
@@ -111,6 +115,7 @@ class PlannerView:
     timing: bool = False
     moving: bool = False
     unmeasured: frozenset[NodeId] = frozenset()
+    cramped: frozenset[NodeId] = frozenset()
 
     def mesh(self, model: ModelBytes, *, prompt_rows: float | None = None) -> MeshCosts:
         """Return the cost arrays of this view. ``prompt_rows`` replaces the real prefill rows per generated token."""
@@ -121,10 +126,32 @@ class PlannerView:
         mesh = mesh_of(model, self.graph, calls, prompt_rows=rows, response_tokens=response_tokens)
         return replace(mesh, callers=callers, demand=demand if demand.any() else None)
 
-    def has_same_costs(self, other: PlannerView) -> bool:
-        """Return whether two views are of the same machines and links, and neither has any requests."""
-        is_idle = all(view.use.calls is None and not view.busy for view in (self, other))
-        return is_idle and bool(nx.utils.graphs_equal(self.graph, other.graph))
+    def has_same_facts(self, before: PlannerView) -> bool:
+        """Return whether a search would be given about what it was given in an earlier view of the same nodes.
+
+        The machines must have the same classes. The links and the amounts of demand may differ by up to `SLOW_FACTOR`.
+        """
+        if self.busy != before.busy or self._classes() != before._classes():
+            return False
+        amounts = self._amounts()
+        earlier = before._amounts()
+        if amounts.keys() != earlier.keys():
+            return False
+        return all(max(one, earlier[key]) <= SLOW_FACTOR * min(one, earlier[key]) for key, one in amounts.items())
+
+    def _classes(self) -> dict[NodeId, tuple[float, ...]]:
+        speeds = attrgetter("read_s", "gpu_s", "row_share", "cpu_row_share", "disk_s", "bus_s", "gpu_miss_factor")
+        machines = nx.get_node_attributes(self.graph, MACHINE_KEY)
+        return {name: (*speeds(machine), speed_class(machine.gpu_bytes)) for name, machine in machines.items()}
+
+    def _amounts(self) -> dict[object, float]:
+        """Return the figures that vary within their classes or have none: those of the links, and of the demand."""
+        amounts = dict[object, float](zip(("prompt", "response"), self._lengths(), strict=True))
+        for one, other, link in self.graph.edges(data=True):
+            figures = (link["rtt_s"] + RTT_NOISE_S, link["rate_bytes_per_s"], *link.get("exchange", ()))
+            amounts |= {(frozenset((one, other)), at): figure for at, figure in enumerate(figures)}
+        rates = {name: float(self.demand[name].sum()) for name in self.busy}
+        return amounts | {name: max(_DEMAND_SHARE_MIN, rate / sum(rates.values())) for name, rate in rates.items()}
 
     @property
     def busy(self) -> set[NodeId]:
@@ -134,13 +161,17 @@ class PlannerView:
     def pessimistic(self) -> PlannerView:
         """Return the view for routes and groups, in which unmeasured nodes are slow, and so are used only if needed.
 
-        A plan assumes the usual speed instead, because such a node must get weights before it can measure.
+        A plan assumes the usual speed instead, because such a node must get weights before it can measure. The
+        ``cramped`` nodes are in no group here, but a plan ignores that, because the running requests soon end.
         """
+        graph = self.graph.copy()
+        for _, _, link in graph.edges(self.cramped, data=True):
+            link.pop("exchange", None)
+            link.pop("always", None)
         # An unmeasured node may be far slower, unless nobody has measured yet:
         # test_an_unmeasured_node_gets_no_layers_that_the_home_node_can_page.
         if self.unmeasured >= set(self.graph):
-            return self
-        graph = self.graph.copy()
+            return replace(self, graph=graph)
         for name in self.unmeasured:
             machine: Machine = graph.nodes[name][MACHINE_KEY]
             graph.nodes[name][MACHINE_KEY] = replace(
@@ -171,10 +202,10 @@ def planner_view_of(
     plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     others = serving.keys() - _neighbors(me, model, serving)
     views = {name: view for name, view in views.items() if name not in others}
-    serving = {name: view for name, view in serving.items() if name not in others}
+    serving = {name: view for name, view in sorted(serving.items()) if name not in others}
     infos = [view.info for view in serving.values() if view.info is not None]
     rates = [info.read_bytes_per_s for info in infos if info.read_bytes_per_s]
-    usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # assumed for nodes that have not measured
+    usual = speed_class(median(rates), READ_BYTES_PER_S) if rates else READ_BYTES_PER_S  # for unmeasured nodes
     demand = {name: _demand(model, view) for name, view in serving.items()}
     graph: nx.Graph[NodeId] = nx.Graph()
     for name, view in serving.items():
@@ -193,9 +224,14 @@ def planner_view_of(
     _remove_missing_links(graph, serving)
     _add_exchanges(graph, serving)
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
-    unmeasured = frozenset(name for name, view in serving.items() if view.info and not view.info.read_bytes_per_s)
+    unmeasured = frozenset(
+        name for name, view in serving.items() if view.info and not _shared_speed(view.info, infos, "read_bytes_per_s")
+    )
     starting = any(view.info is None or view.info.state == "starting" for view in views.values())
-    return PlannerView(graph, plans, demand, use, whole, starting, False, _are_weights_moving(serving), unmeasured)
+    context_bytes = sum(view.load.context_bytes for view in serving.values() if view.load is not None)
+    cramped = frozenset(name for name, view in serving.items() if view.group and view.group.kv_bytes < context_bytes)
+    is_moving = _are_weights_moving(serving)
+    return PlannerView(graph, plans, demand, use, whole, starting, False, is_moving, unmeasured, cramped)
 
 
 def _neighbors(me: NodeId, model: ModelBytes, serving: Mapping[NodeId, NodeView]) -> list[NodeId]:
@@ -206,13 +242,24 @@ def _neighbors(me: NodeId, model: ModelBytes, serving: Mapping[NodeId, NodeView]
     return neighborhood(me, capacity_bytes, model.total_bytes, near)
 
 
+def link_class(link: Link) -> Link:
+    """Round a link's round-trip time and bandwidth to their classes."""
+    return rtt_class(link[0]), speed_class(link[1], _GIGABIT_BYTES_PER_S)
+
+
 def _level_links(graph: nx.Graph[NodeId]) -> None:
-    """Give one round trip to the links that only noise separates from the shortest, so that it reorders no pipeline."""
-    rtts_s: dict[tuple[NodeId, NodeId], float] = nx.get_edge_attributes(graph, "rtt_s")
-    if rtts_s:
-        limit_s = min(rtts_s.values()) + _RTT_NOISE_S
-        alike = {pair: rtt_s for pair, rtt_s in rtts_s.items() if rtt_s < limit_s}
-        nx.set_edge_attributes(graph, dict.fromkeys(alike, median(alike.values())), "rtt_s")
+    """Round the links to classes. Those that only noise separates from the best share its class.
+
+    A pipeline's order would otherwise depend on which links have fallen just below the boundary of a class.
+    """
+    links = [link for _, _, link in graph.edges(data=True)]
+    least_s = min((link["rtt_s"] for link in links), default=0.0)
+    most_bytes_per_s = max((link["rate_bytes_per_s"] for link in links), default=0.0)
+    for link in links:
+        rtt_s = least_s if link["rtt_s"] < least_s + RTT_NOISE_S else link["rtt_s"]
+        is_as_wide = SLOW_FACTOR * link["rate_bytes_per_s"] > most_bytes_per_s
+        bytes_per_s = most_bytes_per_s if is_as_wide else link["rate_bytes_per_s"]
+        link["rtt_s"], link["rate_bytes_per_s"] = link_class((rtt_s, bytes_per_s))
 
 
 def _remove_missing_links(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:
@@ -234,12 +281,11 @@ def _are_weights_moving(views: Mapping[NodeId, NodeView]) -> bool:
 
 
 def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:
-    """Mark the links that both ends offer for groups. A member keeps the KV cache of all requests, so it must fit."""
-    context_bytes = sum(view.load.context_bytes for view in views.values() if view.load is not None)
+    """Mark the links that both ends offer for groups."""
     offered = {
         (name, NodeId(link.peer)): link
         for name, view in views.items()
-        if view.group is not None and view.group.kv_bytes >= context_bytes
+        if view.group is not None
         for link in view.group.links
     }
     forcing = {name for name, view in views.items() if view.group and view.group.always}
@@ -247,51 +293,64 @@ def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) ->
         if one < other and graph.has_edge(one, other) and (back := offered.get((other, one))) is not None:
             latency_ns = max(link.latency_ns, back.latency_ns)
             kilobyte_ns = max(link.kilobyte_ns, back.kilobyte_ns)
-            graph.edges[one, other]["exchange"] = latency_ns / 1e9, kilobyte_ns / 1e12
+            byte_s = speed_class(kilobyte_ns / 1e12, 1 / _GIGABIT_BYTES_PER_S)
+            graph.edges[one, other]["exchange"] = speed_class(latency_ns / 1e9), byte_s
             if one in forcing and other in forcing:
                 # The user wants the group at any price, so neither placement nor routes may avoid its exchanges.
                 graph.edges[one, other].update(always=True, exchange=(0.0, 0.0))
 
 
-def _leveled(info: NodeInfo, infos: Sequence[NodeInfo], speed_of: Callable[[NodeInfo], int]) -> int:
-    """Return one of a node's speeds: the best that a machine with the same CPU has measured, if that is close enough.
+def _shared_speed(info: NodeInfo, infos: Sequence[NodeInfo], field: str) -> int:
+    """Return one of a node's speeds: the best that an identical machine has measured, if that is close enough.
 
     Equal machines would otherwise exchange their layers for noise. And the slowest stage sets a pipeline's pace, so a
-    layer that noise gives to one of them slows down every long prompt. Noise only lowers a measurement.
+    layer that noise gives to one of them slows down every long prompt. Noise only lowers a measurement, but a far lower
+    one has a lasting cause, such as a battery's power limit. The result is 0 if no such machine has measured.
     """
-    own = speed_of(info)
-    if not info.cpu_kind or info.hardware.gpu_name:
-        return own
-    alike = (speed_of(one) for one in infos if one.cpu_kind == info.cpu_kind and not one.hardware.gpu_name)
-    return max(speed for speed in alike if speed <= _NOISE_FACTOR_MAX * own)
+    own: int = getattr(info, field)
+    kind = _kind(info, field)
+    alike = (getattr(one, field) for one in infos if kind and _kind(one, field) == kind)
+    return max((speed for speed in alike if not own or speed < SLOW_FACTOR * own), default=own)
+
+
+def _kind(info: NodeInfo, field: str) -> str:
+    """Name the hardware on which one of a node's speeds depends; empty if that is unknown."""
+    gpu_name = info.hardware.gpu_name
+    if field in ("memory_bytes_per_s", "memory_rows_per_s") or not gpu_name:
+        return info.cpu_kind
+    # The speeds of a GPU that holds no experts are mostly its CPU's.
+    return gpu_name if info.card_bytes else ""
 
 
 def _machine(model: ModelBytes, info: NodeInfo, usual: float, infos: Sequence[NodeInfo]) -> Machine:
     """Build a `Machine` from a node's published properties. ``usual`` is the read rate of one that has not measured."""
-    fast_s = 1 / (_leveled(info, infos, attrgetter("read_bytes_per_s")) or usual)
-    expert_rows_per_s = _leveled(info, infos, attrgetter("expert_rows_per_s"))
-    read_s = max(fast_s, 1 / (info.memory_bytes_per_s or READ_BYTES_PER_S)) if info.card_bytes else fast_s
 
-    def row_share(rows_per_s: int, byte_s: float) -> float:
-        return min(1.0, 1 / (rows_per_s * model.mean_expert_bytes * byte_s)) if rows_per_s else ROW_SHARE
+    def byte_s(field: str, assumed_bytes_per_s: float = READ_BYTES_PER_S) -> float:
+        return 1 / speed_class(_shared_speed(info, infos, field) or assumed_bytes_per_s, READ_BYTES_PER_S)
 
+    def row_share(field: str, read_s: float) -> float:
+        row_bytes_per_s = speed_class(_shared_speed(info, infos, field) * model.mean_expert_bytes, READ_BYTES_PER_S)
+        return min(1.0, 1 / (row_bytes_per_s * read_s)) if row_bytes_per_s else ROW_SHARE
+
+    fast_s = byte_s("read_bytes_per_s", usual)
+    read_s = max(fast_s, byte_s("memory_bytes_per_s")) if info.card_bytes else fast_s
+    disk_bytes_per_s = speed_class(info.disk_bytes_per_s or DISK_BYTES_PER_S, DISK_BYTES_PER_S)
     slowdown = info.slowdown_percent / 100
     layers_share = min(1.0, max(1, info.capacity_bytes) / model.total_bytes) if info.kv_blocks_bytes else 1.0
     return Machine(
         memory_bytes=info.capacity_bytes,
         read_s=slowdown * read_s,
-        disk_s=1 / (info.disk_bytes_per_s or DISK_BYTES_PER_S) if info.maps else math.inf,
+        disk_s=1 / disk_bytes_per_s if info.maps else math.inf,
         spans=info.spans,
         gpu_bytes=info.card_bytes,
         gpu_s=slowdown * fast_s,
-        row_share=row_share(expert_rows_per_s, fast_s),
+        row_share=row_share("expert_rows_per_s", fast_s),
         compact_share=info.compact_percent / 100,
         stores_model=info.stores_model,
-        cpu_row_share=row_share(info.memory_rows_per_s, read_s),
-        miss_share=info.miss_percent / 100,
+        cpu_row_share=row_share("memory_rows_per_s", read_s),
         slowdown=slowdown,
         moves_kv=info.moves_kv,
-        bus_s=1 / (info.bus_bytes_per_s or READ_BYTES_PER_S),
+        bus_s=byte_s("bus_bytes_per_s"),
         rows_max=info.chunk_rows_max,
         kv_tokens=info.kv_tokens_max / layers_share if info.kv_tokens_max else math.inf,
         mtp_reads_prompts=info.mtp_reads_prompts,

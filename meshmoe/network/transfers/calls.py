@@ -199,9 +199,6 @@ class MeshKnowledge(Protocol):
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
         """Estimate how long ``peer`` takes to answer a call that moves ``payload_bytes`` in total."""
 
-    def observe_call(self, peer: NodeId, took_s: float) -> None:
-        """Record how long a peer's answer took, excluding its compute time."""
-
     async def wait_changed(self) -> None:
         """Wait until anything about holders has changed."""
 

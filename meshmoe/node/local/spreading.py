@@ -201,7 +201,7 @@ class Spreading:
         if not read_bytes_per_s or not rows_per_s:
             return None
         # While the mesh's model computes, the two share the cores.
-        slowdown = worker.rates.slowdown.factor * (2 if worker.engine.is_computing() else 1)
+        slowdown = worker.rates.slowdown * (2 if worker.engine.is_computing() else 1)
         size_bytes = entry.weights.size_bytes * slowdown
         row_bytes_per_s = rows_per_s * worker.placement.model.mean_expert_bytes
         state.offer = ModelOffer(

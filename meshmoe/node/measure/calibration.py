@@ -1,11 +1,12 @@
-"""Measures how fast this node computes, and how long calls to its peers take. Placement and routing use the results.
+"""Measures how fast this node computes. Placement and routing use the results.
 
 Three things are timed on the resident weights: a single expert, the experts of one layer after another, and whole
 layers. The last two read memory as serving does. They are needed because an expert that is called repeatedly comes from
 the CPU's caches, twice as fast as from memory.
 
 The shortest time of many calls, made at several moments, is the one that counts. A machine that is starting or fetching
-weights is busy, and other work can only make a call slower.
+weights is busy, and other work can only make a call slower. So measurements are provisional until one has been made on
+an idle machine, and that one is the last.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import logging
 import math
 import random
 import time
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import cycle, islice, pairwise
@@ -26,17 +27,15 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.expert_sets import ExpertSet
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
-from meshmoe.mesh.gossip.roster import held_bitmaps
 from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER
-from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.network.peers import Peers
-from meshmoe.sharing.remote.client import Client
+from meshmoe.node.measure.cpu_contention import CpuTimes, read_cpu_times, taken_percent
 
 logger = logging.getLogger(__name__)
 
@@ -52,20 +51,17 @@ _FILLING_S = 10.0
 _FILLED_BYTES = 256 << 20
 """The first measurement waits for a whole layer, or for more experts than the CPU's caches hold, but not for longer."""
 
-AGAIN_S = (0.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0)
-"""Pause before each full measurement. It is repeated because a machine may be busy at any one time."""
+_IDLE_S = 1.0
+"""A machine is idle if neither requests nor other programs have used its cores for this long."""
+
+_AGAIN_S_MAX = 128.0
+"""The longest pause after a measurement that has failed or was disturbed. Pauses double until then."""
 
 _POLL_S = 0.25
-"""The interval at which a waiting measurement checks whether the node is idle."""
+"""The interval at which a waiting measurement checks whether weights still move."""
 
 _LOADED_S = 1.0
 """A node has loaded its experts when none has arrived for this long."""
-
-_DECODING_S = 0.5
-"""A repeated measurement would hold up requests for a second, so it waits until none has run for this long."""
-
-_DECODING_S_MAX = 60.0
-"""The longest that it waits for that."""
 
 TOKENS = 5
 """Number of tokens for which layers are timed at each moment."""
@@ -75,10 +71,6 @@ _ROWS = 16
 
 _LAYERS_MAX = 8
 """Number of layers timed at once: more than the caches hold, but only a short wait for concurrent requests."""
-
-_PEERS_MAX = 4
-CALL_S_MAX = 1.0
-"""The number of peers whose calls are timed, and the timeout of each call."""
 
 TRIAL_ERRORS = MeshmoeError, NoBlocksError, MemoryError, PipelineError
 """Work that serves no request fails if an expert is dropped meanwhile, the node is busy, or its GPU has failed."""
@@ -105,59 +97,78 @@ class ExpertTimes(NamedTuple):
         """Combine two measurements by taking the minimum of each time, which is the less disturbed one."""
         return ExpertTimes(*map(min, self, other))
 
-    def improved(self, later: ExpertTimes) -> ExpertTimes:
-        """Like `least`, but ignore gains below the margin, because all nodes route again for any new figure."""
-        pairs = zip(self, later, strict=True)
-        return ExpertTimes(*(new_s if SETTINGS.is_faster(new_s, old_s) else old_s for old_s, new_s in pairs))
+
+class Measurement(NamedTuple):
+    """The times, and whether nothing has disturbed them."""
+
+    times: ExpertTimes
+    is_final: bool = False
 
 
-async def measurements(
-    engine: Engine, peers: Peers, client: Client, is_moving: Callable[[], bool] = bool
-) -> AsyncIterator[ExpertTimes]:
-    """Yield improving measurements over the first few minutes, and time calls to peers after each one.
+async def provisional_times(engine: Engine, peers: Peers, is_moving: Callable[[], bool]) -> AsyncIterator[ExpertTimes]:
+    """Yield the times as soon as this node has experts, even if requests are running, because routes wait for them.
 
     Weights that move make a measurement several times too slow, and routes would then avoid this node. So one that was
-    disturbed is repeated as soon as this node's experts have arrived, and again when the peers' have, even if requests
-    are running. All later ones wait until the node is idle.
+    disturbed is repeated when this node's experts have arrived, and again when the peers' have.
     """
     while not engine.pool.used_bytes:
         await peers.wait_changed()
     with trio.move_on_after(_FILLING_S):
         while engine.pool.used_bytes < _FILLED_BYTES and not whole_run(engine):
             await peers.wait_changed()
-    best = None
-    gpu = engine.backend.gpu is not None
-    was_loading = True
-    was_moving = True
-    pauses_s = deque(AGAIN_S)
-    while (due := bool(pauses_s)) or gpu:
-        await trio.sleep(pauses_s.popleft() if due else AGAIN_S[-1])
-        if gpu and engine.backend.gpu is None:  # the GPU has failed, so earlier measurements no longer apply
-            best = None
-            gpu = False
-            due = True
-            pauses_s = deque(AGAIN_S[1:])
-        if due and best is not None:
-            if was_loading:
-                await _wait_until_loaded(engine)
-            else:
-                await _wait_until_idle(engine, is_moving, 0.0 if was_moving else _DECODING_S_MAX)
-        if not due or not engine.pool.used_bytes:
+    while not peers.serving():  # A lone node has no routes to choose, and its first response should not wait.
+        await trio.sleep(_IDLE_S)
+        if not engine.is_computing(within_s=_IDLE_S):
+            break
+    held_bytes = engine.pool.used_bytes
+    yield await _measure_until_done(engine)
+    if engine.pool.used_bytes != held_bytes:
+        await _wait_until_loaded(engine)
+        yield await _measure_until_done(engine)
+    if is_moving():
+        while is_moving():  # noqa: ASYNC110 - no event marks the end
+            await trio.sleep(_POLL_S)
+        yield await _measure_until_done(engine)
+
+
+async def idle_times(
+    engine: Engine, is_busy: Callable[[], bool], cpu_times: Callable[[], CpuTimes] = read_cpu_times
+) -> AsyncIterator[Measurement]:
+    """Yield a measurement whenever the machine is idle, until it has stayed idle throughout one.
+
+    ``is_busy`` returns whether this node has work other than requests, such as weights that move.
+    """
+    threads = engine.backend.threads.size if engine.backend.gpu is None else 1
+
+    def is_idle(since: CpuTimes) -> bool:
+        return not (is_busy() or engine.is_computing(within_s=_IDLE_S) or taken_percent(since, cpu_times(), threads))
+
+    pause_s = _IDLE_S
+    while True:
+        since = cpu_times()
+        await trio.sleep(pause_s)
+        if not is_idle(since):
             continue
-        held_bytes = engine.pool.used_bytes
+        since = cpu_times()
+        times = await _measure_until_done(engine)
+        is_final = is_idle(since)
+        yield Measurement(times, is_final)
+        if is_final:
+            return
+        pause_s = min(_AGAIN_S_MAX, 2 * pause_s)
+
+
+async def _measure_until_done(engine: Engine) -> ExpertTimes:
+    """Measure the times. That is tried again if it fails, or while the node has no experts."""
+    pause_s = _IDLE_S
+    while True:
         try:
-            times = await measure_experts(engine)
+            if engine.pool.used_bytes:
+                return await measure_experts(engine)
         except TRIAL_ERRORS as error:
             logger.info("expert speed was not measured: %s", error)
-            continue
-        # Only one repetition follows the loading, because the gaps of a slow download would otherwise use up all.
-        was_loading = was_loading and best is None and engine.pool.used_bytes != held_bytes
-        was_moving = was_moving and is_moving()
-        best = times if best is None else best.improved(times)
-        logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
-        yield best
-        if not is_moving():  # Calls that wait behind weights would make this node seem far from all others.
-            await _time_calls(engine, peers, client)
+        await trio.sleep(pause_s)
+        pause_s = min(_AGAIN_S_MAX, 2 * pause_s)
 
 
 async def _wait_until_loaded(engine: Engine) -> None:
@@ -165,26 +176,6 @@ async def _wait_until_loaded(engine: Engine) -> None:
     while held_bytes != engine.pool.used_bytes:
         held_bytes = engine.pool.used_bytes
         await trio.sleep(_LOADED_S)
-
-
-async def _wait_until_idle(engine: Engine, is_moving: Callable[[], bool], requests_s_max: float) -> None:
-    while is_moving():  # noqa: ASYNC110 - no event marks the end
-        await trio.sleep(_POLL_S)
-    with trio.move_on_after(requests_s_max):
-        while engine.is_computing(within_s=_DECODING_S):  # noqa: ASYNC110 - no event marks a pause
-            await trio.sleep(_POLL_S)
-
-
-async def _time_calls(engine: Engine, peers: Peers, client: Client) -> None:
-    """Call one expert on each nearby peer several times, so that call times are known before the first request."""
-    held: dict[NodeId, ExpertId] = {}
-    for peer, view in peers.view.nodes.items():
-        if peer != peers.node and (experts := ExpertSet.of_bitmaps(held_bitmaps(view))):
-            held[peer] = experts.lowest()
-    hidden = torch.zeros(1, engine.model.shape.expert_input_size, dtype=engine.model.dtype)
-    for peer in peers.nearest_first(held)[:_PEERS_MAX] * TRIES:
-        with trio.move_on_after(CALL_S_MAX), suppress(MeshmoeError):
-            await client.recompute(peer, held[peer], hidden)
 
 
 async def measure_experts(engine: Engine) -> ExpertTimes:

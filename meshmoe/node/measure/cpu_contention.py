@@ -33,6 +33,13 @@ def read_cpu_times() -> CpuTimes:
     return CpuTimes(time.monotonic(), len(cores), busy_s - time.process_time())
 
 
+def taken_percent(first: CpuTimes, last: CpuTimes, threads: int) -> int:
+    """Return the share of so many compute threads that have had no free core between two moments."""
+    free_cores = last.cores - (last.others_s - first.others_s) / (last.at_s - first.at_s)
+    share = 1 - max(0.0, free_cores) / min(threads, last.cores)
+    return max(0, int(100 * share)) // _STEP_PERCENT * _STEP_PERCENT
+
+
 class CpuContention:
     """Tracks the load of other programs.
 
@@ -53,6 +60,4 @@ class CpuContention:
         first = self._samples[0]
         if len(self._samples) < SAMPLES or now.at_s <= first.at_s:
             return
-        free_cores = now.cores - (now.others_s - first.others_s) / (now.at_s - first.at_s)
-        share = 1 - max(0.0, free_cores) / min(self._threads, now.cores)
-        self.taken_percent = max(0, int(100 * share)) // _STEP_PERCENT * _STEP_PERCENT
+        self.taken_percent = taken_percent(first, now, self._threads)

@@ -5,18 +5,13 @@ from __future__ import annotations
 import math
 
 from meshmoe.mesh.gossip.values import MISS_PERCENT_MAX
+from meshmoe.mesh.speed_classes import CLASS_FACTOR, LASTING_S
 
 _SERVED_STEP_PERCENT = 5
 """The share for display is published again when it has moved by so many points."""
 
 _HALF_LIFE_S = 120.0
 """The time of decoding after which a sample counts half in the figure for plans."""
-
-_HOLD_S = 60.0
-"""That figure is published at most once in this much decoding, because each change makes all nodes plan again."""
-
-_CHANGE_FACTOR = 1.3
-"""It must also have changed by this factor."""
 
 _EXPECTED_MISSES_MIN = 0.02
 """With fewer expected misses, the measured ones say little about a GPU that has a smaller share of the experts."""
@@ -55,9 +50,10 @@ class GpuMisses:
         self._missed = kept * self._missed + took_s * (1 - served_share)
         self._expected = kept * self._expected + took_s * expected_miss_share
         self._held_s += took_s
-        if self._held_s < _HOLD_S:
+        # Each change makes the nodes plan again.
+        if self._held_s < LASTING_S:
             return
         measured = min(MISS_PERCENT_MAX, max(_PERCENT_MIN, round(100 * self._missed / self._expected)))
-        if max(measured, self.miss_percent) >= _CHANGE_FACTOR * min(measured, self.miss_percent):
+        if max(measured, self.miss_percent) >= CLASS_FACTOR * min(measured, self.miss_percent):
             self.miss_percent = measured
             self._held_s = 0.0

@@ -1,74 +1,111 @@
-"""Notices when this machine becomes slow, as when its owner starts a game, and when it has recovered.
+"""Notices when this machine stays slow, as when its owner starts a game, and when it has recovered.
 
-The same few experts are computed for a moment, and their time is compared with the shortest so far. Unlike the system's
-counters, that also shows a CPU quota, thermal throttling and a busy GPU.
+The real decode steps are compared with the measured speed. They can also be slow for a long context or for paging, and
+a machine that the routes avoid has none. In those cases a *trial step* of a few experts stands in for them.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import torch
 import trio
 
-from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.engine.backends.base import Work
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.runtime.job import Job, Priority
-from meshmoe.mesh.slowdown import PROBE_INTERVAL_S, SLOW_FACTOR, Slowdown
-from meshmoe.node.measure.calibration import TRIAL_ERRORS, ExpertTimes, measure_experts
+from meshmoe.mesh.speed_classes import SLOW_FACTOR, Slowdown
 from meshmoe.tasks import next_beat
 
 _logger = logging.getLogger(__name__)
 
-_PROBE_S = 0.1
-"""A shorter probe would end within its time slice, however busy the machine is."""
-
-_LATER_S = 600.0
+_TRIAL_S = 0.1
+"""The least time of a sample. A shorter one would end within its time slice, however busy the machine is."""
 
 
-async def watch_speed(engine: Engine, slowdown: Slowdown, may_probe: Callable[[], bool]) -> None:
-    """Keep ``slowdown`` current until cancelled. ``may_probe`` is False while weights move, or nobody needs it."""
-    while True:
-        await next_beat(1.0)
-        if not slowdown.take_probe(is_in_use=_is_in_use(engine), may_probe=may_probe):
-            continue
-        before = slowdown.factor
-        with suppress(MeshmoeError, MemoryError):  # an expert was dropped meanwhile, or the GPU has failed
-            if (found := await engine.compute.run(Priority.PREFILL, _probe, engine)) is not None:
-                slowdown.add(*found)
-        if slowdown.factor != before:
-            _logger.info("this machine now takes %.1f times as long as at its best", slowdown.factor)
+class SpeedWatch:
+    """Keeps a `Slowdown` current.
 
-
-async def later_measurements(engine: Engine, may_probe: Callable[[], bool]) -> AsyncIterator[ExpertTimes]:
-    """Measure an idle node's speeds every ten minutes. ``may_probe`` is as for `watch_speed`.
-
-    A machine that was busy throughout its first measurements gets no work, so nothing else would correct them.
+    Attributes:
+        slowdown: The result.
+        usual_s: The usual time per byte of each kind of trial step.
     """
-    while True:
-        await trio.sleep(_LATER_S)
-        if _is_in_use(engine) or not engine.pool.used_bytes or not may_probe():
-            continue
-        try:
-            times = await measure_experts(engine)
-        except TRIAL_ERRORS as error:
-            _logger.info("expert speed was not measured: %s", error)
-        else:
-            yield times
+
+    def __init__(self, engine: Engine) -> None:
+        self.slowdown = Slowdown()
+        self.usual_s: dict[str, float] = {}
+        self._engine = engine
+
+    async def run(self, layer_bytes: float, bytes_per_s: Callable[[], int], may_sample: Callable[[], bool]) -> None:
+        """Work until cancelled.
+
+        Args:
+            layer_bytes: The weights that a token reads in a layer.
+            bytes_per_s: Returns the measured rate at which this node reads them.
+            may_sample: Returns False while weights move, and while nobody needs the result.
+        """
+        engine = self._engine
+        slowdown = self.slowdown
+        work = engine.backend.work
+        while True:
+            await next_beat(1.0)
+            is_in_use = engine.is_computing() or engine.serves_sequences
+            if not may_sample():
+                slowdown.interrupt()
+            elif slowdown.is_due(trio.current_time(), is_in_use=is_in_use):
+                before = work
+                work = engine.backend.work
+                await self._sample(_real_factor(before, work, layer_bytes, bytes_per_s()))
+
+    async def _sample(self, factor: float | None) -> None:
+        if factor is None or factor >= SLOW_FACTOR:
+            factor = await self.trial_factor()
+        if factor is None:
+            return
+        before = self.slowdown.factor
+        self.slowdown.add(factor, trio.current_time())
+        if self.slowdown.factor != before:
+            _logger.info("this machine now takes %.1f times as long as usual", self.slowdown.factor)
+
+    async def trial_factor(self) -> float | None:
+        """Return how many times as long as usual a trial step takes. None if it has failed, or is of a new kind."""
+        if (found := await self._trial()) is None:
+            return None
+        byte_s, kind = found
+        if kind in self.usual_s:
+            return byte_s / self.usual_s[kind]
+        await self.time_usual_trial()
+        return None
+
+    async def time_usual_trial(self) -> None:
+        """Measure what a trial step usually takes. One that is unusually fast must not make all others seem slow."""
+        trials = [await self._trial() for _ in range(3)]
+        if None in trials:
+            return
+        byte_s, kind = sorted(filter(None, trials))[1]
+        self.usual_s[kind] = min(byte_s / self.slowdown.factor, self.usual_s.get(kind, math.inf))
+
+    async def _trial(self) -> tuple[float, str] | None:
+        with suppress(MeshmoeError, MemoryError):  # An expert was dropped meanwhile, or the GPU has failed.
+            return await self._engine.compute.run(Priority.PREFILL, _trial_step, self._engine)
+        return None
 
 
-def _is_in_use(engine: Engine) -> bool:
-    return engine.is_computing() or engine.serves_sequences
+def _real_factor(before: Work, now: Work, layer_bytes: float, bytes_per_s: int) -> float | None:
+    """Return how many times as long as measured the steps between two totals took; None if there were too few."""
+    size_bytes = (now.layers - before.layers) * layer_bytes + now.shared_bytes - before.shared_bytes
+    took_s = now.took_s - before.took_s
+    return took_s * bytes_per_s / size_bytes if size_bytes > 0 and took_s >= _TRIAL_S else None
 
 
-def _probe(_: Job, engine: Engine) -> tuple[float, tuple[bool, int]] | None:
-    """Return the seconds per byte of some experts, whether they are on the GPU, and their number.
+def _trial_step(_: Job, engine: Engine) -> tuple[float, str] | None:
+    """Return the seconds per byte of some experts, and the kind of the step: their number and their device.
 
     The time per byte depends on that number, because of a call's overhead and the caches. Runs on the compute thread.
     """
@@ -88,36 +125,7 @@ def _probe(_: Job, engine: Engine) -> tuple[float, tuple[bool, int]] | None:
         backend.serve(layer, weights, rows, hidden)  # They may have to be read from disk first.
         began_s = time.perf_counter()
         count = 0
-        while (took_s := time.perf_counter() - began_s) < _PROBE_S:
+        while (took_s := time.perf_counter() - began_s) < _TRIAL_S:
             backend.serve(layer, weights, rows, hidden)
             count += 1
-    return took_s / (max(1, count) * len(called) * sizes[layer]), (bool(on_gpu), len(called))
-
-
-class DiskWatch:
-    """Measures the disk that a node pages from: at the start, once weights are in place, and when there is cause.
-
-    Attributes:
-        bytes_per_s: Its read rate; 0 if that is unknown.
-    """
-
-    def __init__(self, directory: Path, read_rate: Callable[[Path], int] = read_bytes_per_s) -> None:
-        self._directory = directory
-        self._read_rate = read_rate
-        self.bytes_per_s = 0
-
-    async def run(self, is_moving: Callable[[], bool], is_in_doubt: Callable[[], bool]) -> None:
-        """Work until cancelled. ``is_in_doubt`` tells whether paging costs far more than the rate explains."""
-        self.bytes_per_s = await trio.to_thread.run_sync(self._read_rate, self._directory)
-        best_bytes_per_s = 0
-        pause_s = PROBE_INTERVAL_S
-        while self.bytes_per_s:
-            await trio.sleep(pause_s)
-            while is_moving() or not (is_in_doubt() or not 0 < best_bytes_per_s < SLOW_FACTOR * self.bytes_per_s):
-                await next_beat(1.0)
-            rate = await trio.to_thread.run_sync(self._read_rate, self._directory)
-            # Other reads can only lower a measurement, so a slightly lower one means nothing.
-            if rate > self.bytes_per_s or 0 < rate < self.bytes_per_s / SLOW_FACTOR:
-                self.bytes_per_s = rate
-            best_bytes_per_s = max(best_bytes_per_s, self.bytes_per_s)
-            pause_s *= 2  # Each measurement writes to the disk.
+    return took_s / (max(1, count) * len(called) * sizes[layer]), f"{len(called)} on the {'GPU' if on_gpu else 'CPU'}"

@@ -12,13 +12,11 @@ from meshmoe.engine.engine import Engine
 from meshmoe.mesh.gossip.view import View
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
-from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.network.peers import Changes, Peers
-from meshmoe.node.measure.calibration import ExpertTimes, measure_ram_rows, measurements
+from meshmoe.node.measure.calibration import ExpertTimes, Measurement, idle_times, measure_ram_rows, provisional_times
 from meshmoe.node.measure.cpu_contention import CpuTimes, read_cpu_times
 from meshmoe.node.measure.gpu_prefill import GpuPrefill, measure_gpu_prefill
-from meshmoe.node.measure.speed_watch import later_measurements, watch_speed
-from meshmoe.sharing.remote.client import Client
+from meshmoe.node.measure.speed_watch import SpeedWatch
 
 _CPU_NAME_CHARS_MAX = 100
 
@@ -29,19 +27,19 @@ class SpeedSource:
     Tests pass a subclass with fixed values to `Node`, so that their routes do not depend on the machine's load.
     """
 
-    def expert_times(
-        self, engine: Engine, peers: Peers, client: Client, is_moving: Callable[[], bool]
+    def provisional_times(
+        self, engine: Engine, peers: Peers, is_moving: Callable[[], bool]
     ) -> AsyncIterator[ExpertTimes]:
-        """Yield the compute times of the first few minutes. Each replaces the one before."""
-        return measurements(engine, peers, client, is_moving)
+        """Yield the compute times of a node that has none yet, whatever else it is doing."""
+        return provisional_times(engine, peers, is_moving)
 
-    def later_expert_times(self, engine: Engine, may_probe: Callable[[], bool]) -> AsyncIterator[ExpertTimes]:
-        """Yield the compute times of an idle node from then on. Only improvements count."""
-        return later_measurements(engine, may_probe)
+    def idle_times(self, engine: Engine, is_busy: Callable[[], bool]) -> AsyncIterator[Measurement]:
+        """Yield the compute times when the machine is idle, until they are final."""
+        return idle_times(engine, is_busy, self.cpu_times)
 
-    async def watch_slowdown(self, engine: Engine, slowdown: Slowdown, may_probe: Callable[[], bool]) -> None:
-        """Keep ``slowdown`` current until cancelled."""
-        await watch_speed(engine, slowdown, may_probe)
+    def speed_watch(self, engine: Engine) -> SpeedWatch | None:
+        """Return what notices a lasting slowdown, or None if this machine's speed never changes."""
+        return SpeedWatch(engine)
 
     async def ram_row_byte_s(self, engine: Engine) -> float:
         """Return the prefill time per byte and row of the experts beside a GPU; infinite if there are none."""
@@ -59,10 +57,6 @@ class SpeedSource:
     def disk_bytes_per_s(self, directory: Path) -> int:
         """Return the read rate of a directory's disk; 0 if that is unknown. It blocks."""
         return read_bytes_per_s(directory)
-
-    def miss_percent(self, observed_percent: int) -> int:
-        """Return the cost of paging to publish, given that of the recent decode steps, in percent of the estimate."""
-        return observed_percent
 
     def cpu_times(self) -> CpuTimes:
         """Return the CPU time that other programs have used so far."""

@@ -134,7 +134,7 @@ class PlacementDriver:
         self.longest_pass_s = 0.0
         self.worth_s: dict[NodeId, float | None] = {}
         self.contributions: Contributions | None = None
-        self.observer = MeshObserver(node_run.node, model, self._gossip.view, self._link, time.monotonic)
+        self.observer = MeshObserver(node_run.node, model, self._gossip.view, self._link, time.monotonic, self._path)
         self.is_timing: Callable[[], bool] = lambda: False
         self._is_computing = is_computing
         self._computed_s = -np.inf
@@ -216,6 +216,10 @@ class PlacementDriver:
     def _link(self, peer: NodeId) -> Link | None:
         rtt_s = self.peers.link_s(peer)
         return None if rtt_s is None else (rtt_s, self._rate(peer))
+
+    def _path(self, peer: NodeId) -> object:
+        """Identify the link to a peer. The bandwidth that is assumed until it is measured says nothing about it."""
+        return self._messenger.transport.address_of(peer), self.peers.rate_bytes_per_s(peer) is None
 
     def _rate(self, peer: NodeId) -> float:
         """Return the bandwidth to a peer in bytes/s: the emulated rate if there is one, else the measured rate."""

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from statistics import fmean, median
+from statistics import median
 from time import perf_counter
 
 import trio
@@ -18,7 +18,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.mesh.gossip.values import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
+from meshmoe.mesh.gossip.values import ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
 from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
 from meshmoe.mesh.placement.router import Router, Routes
@@ -35,9 +35,6 @@ STEPS_MIN = 16
 _BESIDES_S = 300e-6
 """Initial estimate of the overhead per token at each node of the route: Python, sampling and thread wake-ups."""
 
-_MISS_STEP = 0.2
-"""The measured cost of paging is published again when it has changed by this share."""
-
 
 class PipelineRoutes:
     """Keeps the routes of this node's requests up to date. Use it only on the trio thread.
@@ -47,8 +44,6 @@ class PipelineRoutes:
         budget: Counts their CPU time.
         expected_s: Predicted seconds per token on the current route: estimated compute and link time, plus recently
             measured overhead. It is 0 until the first route is chosen.
-        is_disk_in_doubt: Whether paging has cost far more than the disk's measured speed explains.
-        miss_percent: What paging has cost the decode steps, in percent of the cost model's estimate.
     """
 
     def __init__(self, placement: PlacementDriver, engine: Engine) -> None:
@@ -62,11 +57,9 @@ class PipelineRoutes:
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._measured_since_s = -math.inf
-        """Earlier steps ran with other routes, or while weights moved."""
+        """Earlier steps ran with other routes."""
         self._own_overflow = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
-        self.is_disk_in_doubt = False
-        self.miss_percent = 100
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -96,9 +89,6 @@ class PipelineRoutes:
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
         routes = await self.budget.run(self.router.update, mesh, held, groups)
         self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
-        is_alone = not groups and set(routes.decode) == {self._peers.node}
-        if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:
-            self._measure_paging(routes, own.miss_percent)
         self._measure_overhead(routes)
 
     def _apply(self, table: RouteTable) -> None:
@@ -117,6 +107,8 @@ class PipelineRoutes:
             with_steps(self._with_offers(self._backend.routes), self._peers.node, router),
             usual=self._pipelines(router.routes.decode),
             prefill=None if prefill is None else PrefillRoute(self._pipelines(prefill.nodes), prefill.saved_s),
+            former=tuple(map(self._pipelines, router.former)),
+            fallback=self._pipelines(router.fallback) if router.fallback else None,
             prefill_bypasses_group=router.prefill_bypasses_group,
             prefill_decodes_slowly=router.prefill_decodes_slowly,
             remote_head_rows={self._pipelines(nodes): rows for nodes, rows in router.remote_head_rows.items()},
@@ -199,22 +191,6 @@ class PipelineRoutes:
         offers = route_offers(self._peers.node, router.speeds, others)
         is_compared = len(offers) > 1 or ungrouped or router.prefill_bypasses_group
         return replace(table, offers=offers if is_compared else {}, ungrouped=ungrouped)
-
-    def _measure_paging(self, routes: Routes, used_percent: int) -> None:
-        """Correct the cost of paging, which depends on the system's page cache, from steps that no peer took part in.
-
-        All time beyond the estimate for experts in memory counts as paging, so the result is an upper limit.
-        """
-        steps_s = self._single_tokens_s()
-        if self._placement.is_moving:
-            self._measured_since_s = perf_counter()
-        elif len(steps_s) >= STEPS_MIN:
-            measured_s = fmean(steps_s) - (routes.token_s - routes.paging_s)
-            percent = used_percent * measured_s / routes.paging_s
-            self.is_disk_in_doubt = measured_s > 2 * routes.paging_s
-            percent = min(MISS_PERCENT_MAX, max(1.0, percent))
-            if abs(percent / self.miss_percent - 1) >= _MISS_STEP:
-                self.miss_percent = round(percent)
 
     def _measure_overhead(self, routes: Routes) -> None:
         """Update the overhead per node from the decode steps measured on the current route."""

@@ -324,14 +324,9 @@ class Client:
             if call.decode:
                 self.times.answered(asked.peer, asked.answered_s - asked.sent_s)
                 self.latency.note(asked.answered_s - asked.sent_s, asked.answered_s)
-                self._observe(asked, decoded)
             return self._take(decoded, asked.peer, experts, call, search)
         except PeerError as error:
             return str(error)
-
-    def _observe(self, asked: PendingCall, decoded: Decoded[Message]) -> None:
-        if isinstance(decoded.message, ExpertReply):
-            self._mesh.observe_call(asked.peer, asked.answered_s - asked.sent_s - decoded.message.compute_us / 1e6)
 
     def _take(
         self, decoded: Decoded[Message], peer: NodeId, experts: list[int], call: LayerCall, search: _Search
@@ -376,7 +371,6 @@ class Client:
             message = ExpertCall(id=asked.id, layer=expert.layer, experts=wanted, budget_ms=10_000, basis=basis)
             self._messenger.post(peer, Lane.DATA, message, tensor=pack_tensor(rows.contiguous()))
             decoded = await asked.answer()
-            self._observe(asked, decoded)
             if decoded.tensor is None:
                 raise PeerError(f"{peer} computed nothing")
             return unpack_tensor(decoded.tensor)

@@ -247,6 +247,5 @@ class DirectCalls:
         took_s = answer.arrived_s - sent_s
         client.times.answered(peer, took_s)
         client.latency.note(took_s, now_s)
-        self._mesh.observe_call(peer, took_s - computed_s)
         batch.rows[0].stats.received_bytes += len(answer.content)
         return True

@@ -94,15 +94,20 @@ CASES = {
         Reason.SPARE,
         B,
     ),
-    "a response leaves a slow spare route": (
-        case(UNEQUAL, queues={B: ONE}, before=ON_SPARE, running_on=B, is_decoding=True),
+    "a response stays on a former route": (
+        case(RouteTable(former=(B,)), before=Choice(on(B)), running_on=B, is_decoding=True),
+        Reason.USUAL,
+        B,
+    ),
+    "a response leaves a route that is no longer offered": (
+        case(RouteTable(), before=Choice(on(B)), running_on=B, is_decoding=True),
         Reason.USUAL,
         HERE,
     ),
     "a spare route is withdrawn": (case(RouteTable(), queues={B: ONE}, before=ON_SPARE), Reason.USUAL, HERE),
     "a burst stays when the routes change places": (
         case(replace(TWO, usual=B), queues={HERE: ONE, B: ONE}, before=Choice(), running_on=HERE),
-        Reason.SPARE,
+        Reason.USUAL,
         HERE,
     ),
     "a long prompt": (case(TWO, LONG), Reason.LONG_PROMPT, HALF_B),
@@ -139,7 +144,7 @@ CASES = {
     "a spare route is better than what remains of the usual one": (case(REMOTE, avoided=nodes("b")), Reason.FAILED, C),
     "a response does not return to a failed route because that is idle": (
         case(REMOTE, queues={C: ONE}, avoided=routes(B), before=Choice(on(C)), running_on=C, is_decoding=True),
-        Reason.FAILED,
+        Reason.USUAL,
         C,
     ),
     "only a spare route has the room": (
@@ -181,9 +186,9 @@ def test_a_long_prompt_follows_another_unless_their_route_gains_little():
 
 
 def test_a_request_counts_to_its_current_route_until_it_has_moved():
-    choice = choose(*case(UNEQUAL, queues={B: ONE}, before=ON_SPARE, running_on=B, is_decoding=True))
+    choice = choose(*case(RouteTable(), queues={B: ONE}, before=ON_SPARE, running_on=B, is_decoding=True))
     assert (choice.current, choice.target, choice.is_leaving) == (ON_SPARE.current, AssignedRoute(), True)
-    arrived = choose(*case(UNEQUAL, queues={B: ONE}, before=choice))
+    arrived = choose(*case(RouteTable(), queues={B: ONE}, before=choice))
     assert arrived == Choice()
 
 
@@ -191,6 +196,19 @@ def test_the_output_heads_of_other_routes_count_as_this_nodes_load():
     queues = {HERE: ONE, B: ONE}
     assert choose(*case(replace(TWO, head_s=0.02), queues=queues)).current.queue == B
     assert choose(*case(replace(TWO, head_s=0.02, remote_head_rows={B: 4}), queues=queues)).current.queue == HERE
+
+
+def test_only_new_requests_bypass_a_group_that_is_held_up_and_they_end_without_it():
+    table = RouteTable(fallback=HALF_B)
+    needs = replace(SHORT, caches=Caches(group=B[0]))
+    held_up = Loads(is_held_up=True)
+    grouped = choose(table, needs, History(), Loads(), Avoided())
+    bypassing = choose(table, needs, History(), held_up, Avoided())
+    assert grouped.current.followers == B[0]
+    assert bypassing == Choice(AssignedRoute(Reason.HELD_UP, HALF_B, bypasses_group=True))
+    assert choose(table, needs, History(grouped, running_on=grouped.current), held_up, Avoided()) == grouped
+    assert choose(table, needs, History(bypassing, running_on=bypassing.current), Loads(), Avoided()) == bypassing
+    assert choose(table, needs, History(), held_up, nodes("b")).current.pipelines == HERE
 
 
 def test_followers_take_part_only_while_nothing_else_uses_them():
@@ -277,6 +295,9 @@ def test_no_healthy_route_would_end_a_request_much_sooner(situation):
         return
     assert choice.wanted == choice.destination and choice.wanted.queue == choice.wanted.pipelines
     assert choice.current == (history.running_on if choice.is_leaving else choice.destination)
+    if history.running_on is not None and history.running_on.pipelines in times_s:
+        assert choice == Choice(history.running_on), "a running request never leaves a healthy route"
+        return
     share, change_s = (0.949, 0.0) if history.before is None else (0.749, ROUTE_CHANGE_S)
     assert min(times_s.values()) + change_s >= share * times_s[choice.destination.queue]
 

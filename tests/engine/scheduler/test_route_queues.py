@@ -237,7 +237,7 @@ def test_follow_up_turns_find_their_cache(on_a_mesh, moves_kv):
     assert sum(hits) > 0.9 * len(hits)
 
 
-def test_a_request_returns_from_a_slower_route_when_the_usual_one_falls_idle(on_a_mesh):
+def test_a_running_request_stays_on_a_slower_route_when_the_usual_one_falls_idle(on_a_mesh):
     async def case(engine, _mesh):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: complete(engine, tokens(0, 900), max_tokens=1))
@@ -249,7 +249,7 @@ def test_a_request_returns_from_a_slower_route_when_the_usual_one_falls_idle(on_
             await trio.sleep(15)
             return before, set(engine.routed_load("n0"))
 
-    assert on_a_mesh(case, [1, 3]) == ({"n0", "n1"}, {"n0"})
+    assert on_a_mesh(case, [1, 3]) == ({"n0", "n1"}, {"n1"})
 
 
 @pytest.fixture

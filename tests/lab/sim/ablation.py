@@ -23,7 +23,7 @@ from tests.lab.sim.rules import RULES
 _TESTS = Path(__file__).parents[2]
 _PATTERNS = (
     "mesh/placement/**/test_*.py",
-    "mesh/test_slowdown.py",
+    "mesh/test_speed_classes.py",
     "sharing/weights/test_weight_pacer.py",
     "mesh/custody/test_policy.py",
     "lab/sim/test_*.py",

@@ -16,20 +16,14 @@ class Rule(NamedTuple):
 
 
 RULES = {
-    "plan-after-drift": Rule(
-        "mesh/placement/planner.py",
-        "SETTINGS.is_faster(lower_s * (1.0 if view.busy else 1 + SETTINGS.reshuffle_margin), higher_s)",
-        "False",
-        "a_drift_away",
+    "plan-for-new-facts": Rule(
+        "mesh/placement/planner.py", "not view.has_same_facts(self._planned_view)", "False", "a_changed_fact"
     ),
     "plan-for-new-counts": Rule(
         "mesh/placement/planner.py", "if view.use.version != self.use_version:", "if False:", "within_a_minute"
     ),
     "changes-back-off": Rule("mesh/placement/demand.py", "self._changed_blocks *= 2", "pass", "take_turns"),
-    "plan-on-a-timer": Rule(
-        "mesh/placement/planner.py", "now >= self._planned_s + SETTINGS.review_s", "False", "costs_the_same"
-    ),
-    "no-drift-while-moving": Rule("mesh/placement/planner.py", "if view.moving:", "if False:", "disturbed_speeds"),
+    "no-new-facts-while-moving": Rule("mesh/placement/planner.py", "if view.moving:", "if False:", "disturbed_speeds"),
     "no-plan-while-moving": Rule(
         "mesh/placement/planner.py", "(view.moving or is_unsure)", "is_unsure", "is_left_alone"
     ),
@@ -193,11 +187,8 @@ RULES = {
         "token_s >= usual_token_s",
         "their_own_route",
     ),
-    "short-disturbances-are-hidden": Rule(
-        "mesh/placement/planner.py", "self._disturbances.hide(event, now)", "event", "a_short_disturbance"
-    ),
-    "slow-group-gets-a-second-chance": Rule(
-        "mesh/placement/group_machine.py", "min(least_s, SETTINGS.disturbance_s)", "least_s", "was_slow_once"
+    "short-pauses-are-hidden": Rule(
+        "mesh/placement/group_machine.py", " or self.problem_wait_s < LASTING_S", "", "a_short_pause"
     ),
     "member-saves-margin": Rule("mesh/placement/cost/groups.py", "(1 - SETTINGS.margin) ** added *", "", "leaves_out"),
     "leader-stays": Rule("mesh/placement/cost/groups.py", "2 if node in leaders else 1", "1", "leader_changes"),
@@ -223,18 +214,10 @@ RULES = {
         "rebuilt_only",
     ),
     "slow-group-ends": Rule(
-        "mesh/placement/group_machine.py", "elif seen.slow_speedup is not None and", "elif False and", "measures_slow"
+        "mesh/placement/group_machine.py", "self._held_up_s < LASTING_S or", "True or", "stays_slow"
     ),
-    "new-member-is-on-trial": Rule(
-        "mesh/placement/group_machine.py", "if seen.trial_speed is not None and", "if False and", "further_member"
-    ),
-    "slow-group-pauses": Rule(
-        "mesh/placement/group_machine.py", "max(SETTINGS.group_slow_s, wait_s)", "wait_s", "always_slow"
-    ),
-    "pause-repays-moves": Rule(
-        "mesh/placement/group_machine.py", "SETTINGS.group_retry_moves * seen.move_s[member]", "0.0", "measures_slow"
-    ),
-    "pauses-grow": Rule("mesh/placement/group_machine.py", "4 * last_wait_s", "0.0", "always_slow"),
+    "busy-group-stays": Rule("mesh/placement/group_machine.py", "0.0 if seen.is_busy else ", "", "a_busy_member"),
+    "pauses-grow": Rule("mesh/placement/group_machine.py", "4 * last_wait_s", "0.0", "always_fails"),
     "weights-yield-to-decode": Rule(
         "mesh/pace.py", "if is_needed or not (decodes or source_readers):", "if True:", "its_source_decodes"
     ),
@@ -243,11 +226,8 @@ RULES = {
     "pauses-end-before-timeout": Rule(
         "mesh/pace.py", "min(_PERIOD_S_MAX, self._cost_s / share)", "self._cost_s / share", "no_piece_times_out"
     ),
-    "slowdown-needs-three-probes": Rule(
-        "mesh/slowdown.py",
-        "all(map(self._disagrees, self._recent))",
-        "self._disagrees(self._recent[-1])",
-        "short_burst",
+    "slowdown-must-last": Rule(
+        "mesh/speed_classes.py", "now < self._began_s + LASTING_S", "False", "spells_of_other_work"
     ),
     "needed-experts-are-fetched": Rule(
         "mesh/custody/budget.py",

@@ -122,16 +122,14 @@ def test_a_transfer_pauses_while_its_source_decodes():
 
 
 @seeds()
-def test_a_group_that_measures_slow_is_not_tried_again_soon(seed):
+def test_a_group_that_stays_slow_is_not_tried_again_soon(seed):
     home = Home(seed, machine(0.3), machine(0.3), bad_members=frozenset("b"))
+    home.wait(240.0)
     assert home.counts["slow groups"] == 1 and home.group == ()
-    plans, _, _, _ = home.changes()
-    home.wait(150.0)  # The first verdict may have been a disturbance, so one more trial follows.
-    assert home.counts["slow groups"] == 2 and home.group == ()
-    groups = home.counts["groups"]
+    home.settle()
+    settled = home.changes()
     home.wait(300.0)
-    assert home.counts["groups"] == groups
-    assert home.counts["plans"] <= plans + 2, "both may still change to a pipeline, once"
+    assert home.changes() == settled
 
 
 @pytest.mark.slow
@@ -141,7 +139,7 @@ def test_a_slow_group_of_three_drops_the_member_that_is_slow(bad):
     home.wait(2.0)
     home.start("b")
     home.start("c")
-    home.wait(70.0)
+    home.wait(270.0)
     assert re.findall(r"withdraws its link to (\w)", "\n".join(home.world.log)) == [bad]
 
 
@@ -188,10 +186,10 @@ def test_a_machine_that_stays_slow_is_avoided_and_used_again(seed, is_wired):
     before = home.group, set(home.routes.decode)
     received_bytes = home.world.received_bytes.total()
     home.world.truth.slowdowns["b"] = 12.0
-    home.wait(140.0)
+    home.wait(180.0)
     assert (home.group, set(home.routes.decode)) == ((), {"a"})
     home.world.truth.slowdowns.clear()
-    home.wait(60.0)
+    home.wait(180.0)
     assert (home.group, set(home.routes.decode)) == before != ((), {"a"})
     assert home.world.received_bytes.total() == received_bytes
 
@@ -203,7 +201,7 @@ def test_no_weights_cross_the_network_to_avoid_a_machine_that_is_slow_for_now(se
     home.settle()
     received_bytes = home.world.received_bytes.total()
     home.world.truth.slowdowns["b"] = 12.0
-    home.wait(170.0)
+    home.wait(240.0)
     assert home.world.received_bytes.total() == received_bytes
 
 

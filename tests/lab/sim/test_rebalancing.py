@@ -154,12 +154,12 @@ def test_a_slowdown_that_comes_and_goes_sends_no_weights():
     mesh.settle()
     grouping = mesh.world.nodes["a"].grouping
     before = fetched(mesh, "b")
-    for lasts_s, members in ((40.0, ("a", "b")), (120.0, ()), (120.0, ())):  # Plans ignore a short disturbance.
+    for lasts_s, members in ((100.0, ("a", "b")), (180.0, ()), (180.0, ())):
         mesh.world.truth.slowdowns["b"] = 12.0
         mesh.wait(lasts_s)
         assert grouping.members == members
         mesh.world.truth.slowdowns.clear()
-        mesh.wait(40.0)
+        mesh.wait(180.0)
         assert grouping.members == ("a", "b")
     assert fetched(mesh, "b") == before
 
@@ -172,7 +172,7 @@ def test_a_machine_with_a_full_disk_does_not_keep_a_slow_one_in_use():
     mesh.wait(30.0)
     assert not mesh.world.nodes["a"].is_moving
     mesh.world.truth.slowdowns["b"] = 12.0
-    mesh.wait(60.0)
+    mesh.wait(180.0)
     assert set(mesh.world.nodes["a"].router.routes.decode) == {"a"}
 
 

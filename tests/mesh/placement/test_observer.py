@@ -37,10 +37,11 @@ def test_an_idle_node_neither_plans_nor_routes_for_the_noise_of_its_links():
     node = Node()
     node.receive(8)
     assert node.passes() == (True, True)
-    for node.rtt_s in 10 * (0.8e-3, 1.3e-3):
+    for node.rtt_s in 10 * (0.9e-3, 5e-3, 1.3e-3):
         assert node.passes(after_s=60.0) == (False, False)
     node.rtt_s = 5e-3
-    assert node.passes() == (False, True)
+    assert node.passes(after_s=2.0) == (False, False)
+    assert node.passes(after_s=120.0) == (False, True)
     assert node.passes(busy=True, after_s=60.0) == (True, True)
 
 
@@ -80,7 +81,7 @@ def test_a_resting_node_routes_only_for_requests_or_a_lost_peer():
     node = Node()
     node.receive(8)
     node.passes()
-    node.rtt_s = 5e-3
+    node.rtt_s = 0.1e-3
     assert not node.observer.take_route_news(computes=False, has_requests=False, is_resting=True)
     assert node.observer.take_route_news(computes=True, has_requests=True, is_resting=True)
     del node.gossip.nodes[B]

@@ -58,16 +58,29 @@ def test_a_new_workload_is_planned_for_within_a_minute():
         assert planner.last_move[1].saved_s > 0
 
 
-def test_a_busy_mesh_plans_again_although_its_plan_costs_the_same():
-    """A link that the plan does not use may have become fast."""
+@pytest.mark.parametrize(
+    ("machine", "link", "demand", "searches"),
+    [
+        ({}, {}, {}, False),
+        ({}, {"rate_bytes_per_s": 1.5 * 125e6}, {"n00": 1.9}, False),
+        ({"read_s": 1 / 60e9}, {}, {}, True),
+        ({}, {"rate_bytes_per_s": 10 * 125e6}, {}, True),
+        ({}, {}, {"n00": 10.0}, True),
+        ({}, {}, {"n01": 0.0}, True),
+    ],
+    ids=["a day later", "noise", "a class", "a link", "the shares of the requests", "a node without requests"],
+)
+def test_only_a_changed_fact_starts_a_search(machine, link, demand, searches):
     graph = minis(2, 0.55)
-    mesh = agreed(MODEL, graph, demand={"n00": np.ones(MODEL.expert_bytes.shape)})
+    calls = np.ones(MODEL.expert_bytes.shape)
+    mesh = agreed(MODEL, graph, demand=dict.fromkeys(graph, calls))
     planner = mesh.planners["n00"]
-    view = view_of(mesh, graph, demand=mesh.demand)
-    planner.handle(view, mesh.now + 60.0)
-    assert planner.quiet
-    planner.handle(view, mesh.now + 600.0)
-    assert not planner.quiet
+    graph = graph.copy()
+    graph.nodes["n01"]["box"] = replace(graph.nodes["n01"]["box"], **machine)
+    graph.edges["n00", "n01"].update(link)
+    view = view_of(mesh, graph, demand={name: demand.get(name, 1.0) * calls for name in graph})
+    planner.handle(view, mesh.now + 24 * 3600)
+    assert planner.quiet != searches
 
 
 def test_nodes_that_start_together_take_different_layers():

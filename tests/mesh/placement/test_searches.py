@@ -228,17 +228,3 @@ def test_an_idle_node_plans_the_repair_after_a_crash():
         planner.handle(view, 0.0)
         due_s[name] = planner.next_deadline()
     assert sorted(due_s, key=due_s.get) == ["n02", "n03", "n00", "n01"]
-
-
-@pytest.mark.parametrize(("factor", "is_quiet"), [(0.85, True), (1.15, True), (0.3, False), (3.0, False)])
-def test_an_idle_mesh_does_not_search_for_each_measurement(factor, is_quiet):
-    graph = minis(2, 0.55)
-    mesh = PlannedMesh(MODEL, graph)
-    for name in graph:
-        mesh.join(name)
-    mesh.rest()
-    for name, machine in nx.get_node_attributes(graph, MACHINE_KEY).items():
-        graph.nodes[name][MACHINE_KEY] = replace(machine, read_s=factor * machine.read_s)
-    mesh.used({})
-    mesh.wait(0.1)
-    assert mesh.planners["n00"].quiet == is_quiet

@@ -197,7 +197,7 @@ def _worker(speed):
     return SimpleNamespace(
         engine=SimpleNamespace(backend=backend, is_computing=bool, model=SimpleNamespace(native=True)),
         pool=SimpleNamespace(free_bytes=0),
-        rates=SimpleNamespace(read_bytes_per_s=rate, expert_rows_per_s=rate, slowdown=SimpleNamespace(factor=1)),
+        rates=SimpleNamespace(read_bytes_per_s=rate, expert_rows_per_s=rate, slowdown=1.0),
         placement=SimpleNamespace(model=SimpleNamespace(mean_expert_bytes=1)),
     )
 

@@ -32,10 +32,10 @@ def test_a_new_placement_that_misses_as_expected_is_no_news_for_plans():
     assert published([(0.9, 0.1)] * 300 + [(0.6, 0.4)] * 300 + [(1.0, 0.0)] * 300)[0] == [100]
 
 
-def test_a_lasting_change_is_followed_at_most_once_a_minute():
+def test_a_lasting_change_is_followed_at_most_every_two_minutes():
     planned, _ = published([(0.9, 0.1)] * 300 + [(0.5, 0.1)] * 600)
-    assert len(planned) <= 1 + 600 // 60
-    assert planned[-1] == pytest.approx(500, rel=0.25)
+    assert len(planned) <= 1 + 600 // 120
+    assert planned[-1] == pytest.approx(500, rel=0.34)
 
 
 @pytest.mark.parametrize(("count", "interval_s"), [(1000, 0.01), (30, 1000.0)], ids=["a burst", "rare requests"])

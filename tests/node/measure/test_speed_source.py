@@ -30,7 +30,7 @@ def test_a_node_measures_itself_and_its_links(tmp_path, tiny):
     trio.run(main)
 
 
-def test_the_planner_sees_exactly_the_fixed_speeds(tmp_path, tiny):
+def test_the_planner_sees_the_classes_of_the_fixed_speeds(tmp_path, tiny):
     link = LinkShape(rtt_s=0.004, rate_bytes_per_s=1e7)
 
     async def main():
@@ -43,8 +43,10 @@ def test_the_planner_sees_exactly_the_fixed_speeds(tmp_path, tiny):
             return a.worker.placement.planner_view().graph
 
     graph = trio.run(main)
-    assert {name: 1 / machine.read_s for name, machine in graph.nodes("box")} == pytest.approx({"a": 2e9, "b": 8e9})
-    assert graph.edges["a", "b"] == {"rtt_s": 0.004, "rate_bytes_per_s": 1e7}
+    assert {name: 1 / machine.read_s for name, machine in graph.nodes("box")} == pytest.approx(
+        {"a": 2e9, "b": 8e9}, rel=0.23
+    )
+    assert graph.edges["a", "b"] == pytest.approx({"rtt_s": 0.004, "rate_bytes_per_s": 1e7}, rel=0.23)
 
 
 def test_a_node_of_a_test_mesh_is_ready_when_added_and_has_fixed_speeds(tmp_path, tiny):

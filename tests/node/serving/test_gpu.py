@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 import shutil
-from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -17,15 +15,10 @@ from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload import pinning
 from meshmoe.engine.backends.native.offload.gpu_layers import GpuLayers
-from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
-from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler import step_plan
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.measure import calibration
 from tests.emulated_gpu.device import EmulatedGpu
-from tests.engine.support import pool_of
 from tests.node.support import GREEDY, generating, open_test_mesh, written, written_alone
 from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except
@@ -195,32 +188,6 @@ def test_only_offloaded_experts_allow_a_chunk_more_time(offloads, tmp_path, monk
 
     assert [trio.run(main)] == trio.run(written_alone, directory, [prompt], [GREEDY])
     assert (max(passes) > len(prompt) // 2) == offloads, passes
-
-
-def test_a_machine_whose_gpu_fails_while_it_is_timed_is_timed_anew(tmp_path, monkeypatch):
-    checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
-    gpu = EmulatedGpu()
-    model = load_model(checkpoint, device=gpu)
-    monkeypatch.setattr(calibration, "AGAIN_S", (0.0, 0.0, 0.0))
-    monkeypatch.setattr(calibration, "PAUSE_S", 0.0)
-    timed, runs = calibration._compute_run, []
-
-    def failing(*arguments):
-        runs.append(engine_is_on_a_card := arguments[1].backend.gpu is not None)
-        if engine_is_on_a_card and len(runs) > calibration.MOMENTS:
-            gpu.fail()
-        return timed(*arguments)
-
-    monkeypatch.setattr(calibration, "_compute_run", failing)
-    peers = SimpleNamespace(view=SimpleNamespace(nodes={}), nearest_first=list, node="alone")
-
-    async def main():
-        async with open_engine(model, pool_of(checkpoint, model, model.experts)) as engine:
-            return [times async for times in calibration.measurements(engine, peers, None)]
-
-    found = trio.run(main)
-    assert [math.isinf(times.gpu_byte_s) for times in found] == [False, True, True, True]
-    assert len(runs) == calibration.MOMENTS + 1 + 3 * calibration.MOMENTS
 
 
 @pytest.mark.slow

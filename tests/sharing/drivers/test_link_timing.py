@@ -17,12 +17,8 @@ STALLED = ExchangeTimes(3.8e-3, 1.5e-11)
 
 
 def test_a_disturbed_probe_makes_a_link_neither_slower_nor_faster():
-    assert _combined(GOOD, STALLED, 1.0) == pytest.approx(GOOD)
-    assert _combined(STALLED, GOOD, 1.0) == pytest.approx(GOOD)
-
-
-def test_a_link_that_stays_slow_is_believed_step_by_step():
-    assert _combined(GOOD, STALLED, 1.5) == pytest.approx([1.5 * time_s for time_s in GOOD])
+    assert _combined(GOOD, STALLED) == pytest.approx(GOOD)
+    assert _combined(STALLED, GOOD) == pytest.approx(GOOD)
 
 
 def test_the_first_plan_waits_for_a_peer_that_has_only_just_begun_to_serve():

@@ -57,7 +57,7 @@ class Peer:
 
 class Knowledge:
     def __init__(self):
-        self.of, self.observed = (SLOW, FAST), []
+        self.of = SLOW, FAST
 
     def holders(self, expert):
         return self.of
@@ -67,9 +67,6 @@ class Knowledge:
 
     def call_time_s(self, peer, payload_bytes):
         return 0.001 if peer == SLOW else 0.002  # the slow one is asked first
-
-    def observe_call(self, peer, took_s):
-        self.observed.append((peer, took_s))
 
     async def wait_changed(self):
         await trio.sleep_forever()

@@ -13,14 +13,13 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.group import Leader, StepGain
-from meshmoe.engine.backends.native.group_trial import StepTimes
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.routing.choice import Reason
 from meshmoe.engine.scheduler.kv_transfers import TAIL_TOKENS
-from meshmoe.engine.speculative import OFF, DraftMode
+from meshmoe.engine.speculative import DraftMode
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.routes.balance import RouteOffer, RouteSpeed
 from meshmoe.sharing.drivers.group import timing
@@ -338,45 +337,49 @@ def test_a_group_is_not_judged_while_a_node_loads_weights(tmp_path, model):
 
 @pytest.fixture
 def _judged(monkeypatch):
-    """Groups form although the model is tiny, and yet end when they measure slow."""
+    """Groups form although the model is tiny, and yet are judged by their measured speed."""
     monkeypatch.setattr(Leading, "_is_forced", lambda *_: False)
 
 
 @slow
 @pytest.mark.usefixtures("_judged")
-def test_a_group_that_measures_slower_ends_and_stays_away(tmp_path, model):
+def test_new_requests_bypass_a_group_that_is_held_up_and_then_return_to_it(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("meshmoe.sharing.drivers.group.leading.HELD_UP_S", 3600.0)
+
     async def case(_, a, b):
         await formed(a, b)
-        while (leader := led(a)) is not None:  # The leader forgets its speed whenever an expert arrives.
-            leader.speedup = 0.8
-            leader.speedup_min = 0.9
+        leader = led(a)
+        fix_routes(a, fallback=on_b(a, 1))
+        while not a.worker.engine.backend.is_group_held_up:
+            leader.speedup = 0.01
             a.worker.groups._wake()
             await trio.sleep(0.05)
-        await until(lambda: not b.status().groups.groups)
-        reason = a.status().groups.reasons["b"]
-        assert reason.startswith("the group measured 0.80× the speed of one node; next try in ")
-        await until(lambda: not b.worker.placement.planner_view().graph.edges["a", "b"].get("exchange"))
+        tokens = await expected(model, SHORT)
+        assert (await ask(a, SHORT)).tokens == tokens
+        leader.bypassed_until_s = 0.0
+        assert (await ask(a, SHORT)).tokens == tokens
+        await until(lambda: len(reasons(a)) == 2)
+        assert reasons(a) == [[Reason.HELD_UP.value], [Reason.USUAL.value]]
+        assert led(a) is leader
 
     run(tmp_path, model, case)
 
 
 @slow
 @pytest.mark.usefixtures("_judged")
-def test_a_member_that_makes_a_group_slower_is_left_out(tmp_path, model, monkeypatch):
-    monkeypatch.setattr(Leader, "is_too_slow", False)
-    monkeypatch.setattr(StepTimes, "usual_s", lambda *_: 1e-15)
+def test_a_group_that_stays_slower_ends_and_stays_away(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("meshmoe.mesh.placement.group_machine.LASTING_S", 1.0)
 
-    async def case(mesh, a, b):
+    async def case(_, a, b):
         await formed(a, b)
-        c = await mesh.add("c", model, 1.0, drafts=OFF, groups="always")
-        await formed(a, b, c)
-        tokens = await expected(model, SHORT)
-        while "c" not in a.status().groups.reasons:
-            assert (await ask(a, SHORT)).tokens == tokens
-        assert "its speed without c; next try in" in a.status().groups.reasons["c"]
-        await formed(a, b)
-        assert sorted(led(a).members) == ["a", "b"]
-        assert (await ask(a, SHORT)).tokens == tokens
+        while (leader := led(a)) is not None:  # The leader forgets its speed whenever an expert arrives.
+            leader.speedup = 0.01
+            a.worker.groups._wake()
+            await trio.sleep(0.05)
+        await until(lambda: not b.status().groups.groups)
+        reason = a.status().groups.reasons["b"]
+        assert reason.startswith("the group measured 0.01× the speed of one node; next try in ")
+        await until(lambda: not b.worker.placement.planner_view().graph.edges["a", "b"].get("exchange"))
 
     run(tmp_path, model, case)
 

@@ -166,6 +166,11 @@ class NativeBackend(Backend):
         """See `Backend.slow_paths`."""
         return self.residents.slow_paths()
 
+    @property
+    def is_group_held_up(self) -> bool:
+        """See `Backend.is_group_held_up`."""
+        return (group := self.group) is not None and perf_counter() < group.bypassed_until_s
+
     def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
         """See `Backend.followers`."""
         found = super().followers(route)
@@ -482,8 +487,11 @@ class NativeBatch(Batch):
                 began = perf_counter()
                 if self._shared is None:
                     found = self._run(at, end)
+                    if found > at and self.workspace.count == 1:
+                        self._engine.work = self._engine.work.plus(perf_counter() - began, layers=found - at)
                 else:
                     found = self._shared.run(residents, self.workspace, at, end, self._between)
+                    self._engine.work = self._engine.work.plus(self._shared.own_s, shared_bytes=self._shared.own_bytes)
                     if found > at:
                         moe = self._moe(at, found)
                         self._group_layers += (moe.stop - moe.start) * self._shared.followers_share

@@ -28,7 +28,6 @@ from numpy.typing import NDArray
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import CHUNK_ROWS_MAX, STEP_ROWS_MAX, LayerIndex, NodeName, SequenceRows
 from meshmoe.engine.backends.batch import Columns, Run, sequence_rows
-from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
 from meshmoe.native.library import ModelTable, WorkspaceTable, locked_library
@@ -175,8 +174,7 @@ class Leader:
             there were enough.
         speedup_min: Below this, a pipeline would be faster. It is less than 1 if that needs slower nodes too.
         gain: The speedup of whole decode steps, which is what a user gets.
-        step_times: The time of recent decode runs in which all members took part, while no weights moved.
-        trial: The comparison with a smaller group that this one has replaced, if any.
+        bypassed_until_s: The ``perf_counter()`` time until which new requests bypass the group.
     """
 
     def __init__(
@@ -191,8 +189,7 @@ class Leader:
         """Begin to lead. ``speeds`` has the bytes/s at which each member is expected to read weights.
 
         ``link`` has the seconds per exchange and per byte on the slowest link; zeros make the group divide everything.
-        ``on_trouble`` is called after each run once an exchange has failed, or while the group `is_too_slow` or has
-        failed its trial.
+        ``on_trouble`` is called after each run once an exchange has failed, or while the group `is_too_slow`.
         """
         self.exchange = exchange
         self.members = tuple(members)
@@ -200,8 +197,7 @@ class Leader:
         self.speedup: float | None = None
         self.speedup_min = 1.0
         self.gain = StepGain()
-        self.step_times = StepTimes()
-        self.trial: Trial | None = None
+        self.bypassed_until_s = 0.0
         self._link = link
         self._on_trouble = on_trouble
         self._numbers = count()
@@ -227,6 +223,12 @@ class Leader:
     def forget_speedup(self) -> None:
         """Measure the speedup anew, after some runs that bring new weights into memory. Any thread may call this."""
         self._cold_runs = _WINDOW_STEPS
+        self.speedup = None
+
+    def bypass(self, duration_s: float) -> None:
+        """Have new requests bypass the group for a while, and measure its speedup anew. Any thread may call this."""
+        self.bypassed_until_s = perf_counter() + duration_s
+        self._cold_runs = 1
         self.speedup = None
 
     def open(
@@ -275,15 +277,6 @@ class Leader:
                 self._took_s -= took_s
                 self._alone_s -= alone_s
 
-    def time_step(self, rows: int, work_s: float) -> None:
-        """Record the seconds per unit of work of a decode run in which all members took part."""
-        if self._cold_runs <= 0:
-            self.step_times.add(rows, work_s)
-        if self.trial is not None:
-            self.trial.add(rows, work_s)
-            if self.trial.speed is not None:
-                self._on_trouble()
-
     def _shares(self) -> list[int]:
         fastest = max(self._speeds)
         return [max(SHARE_MIN, round(_SHARE_MAX * speed / fastest)) for speed in self._speeds]
@@ -295,6 +288,7 @@ class SharedPass:
     Attributes:
         known_layer: The layer whose input the followers have; -1 for none.
         followers_share: The fraction of the last run's work that the followers did.
+        own_bytes, own_s: The weights that this node has read in that run, and its time for them; 0 unless it decoded.
     """
 
     def __init__(self, leader: Leader, number: int, columns: Columns, runs: Sequence[Run], layers: range) -> None:
@@ -307,6 +301,8 @@ class SharedPass:
         self._followers = 0
         self._next = layers.start
         self.followers_share = 0.0
+        self.own_bytes = 0
+        self.own_s = 0.0
         self.known_layer = 0 if min(columns.token) >= 0 else -1
 
     def run(
@@ -322,6 +318,8 @@ class SharedPass:
         layers = self._layers
         table = self._leader.exchange.table
         self.followers_share = 0.0
+        self.own_bytes = 0
+        self.own_s = 0.0
         if begin < layers.start:
             return residents.run(workspace, begin, min(end, layers.start))
         # A loop may return to the first layer.
@@ -357,8 +355,9 @@ class SharedPass:
         if found is None:
             self.close()
             return residents.run(workspace, begin, end)
-        if decode and total > 0 and self._followers == leader.followers:
-            leader.time_step(len(self._columns.token), took_s / total)
+        if decode:
+            self.own_bytes = own
+            self.own_s = own_ns / 1e9
         self.followers_share = (total - own) / max(1, total)
         self.known_layer = found
         self._next = abs(found)

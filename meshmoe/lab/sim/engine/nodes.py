@@ -298,9 +298,6 @@ class Node:
         """See `MeshKnowledge.call_time_s`."""
         return self.rtt_s(peer) + payload_bytes / self._mesh.network.bytes_per_s
 
-    def observe_call(self, peer: NodeId, took_s: float) -> None:
-        """Do nothing, because the links are known."""
-
     async def wait_changed(self) -> None:
         """See `MeshKnowledge.wait_changed`."""
         await self._mesh.wait_changed()

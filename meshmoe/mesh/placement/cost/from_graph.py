@@ -116,7 +116,7 @@ def mesh_of(
         storing=those("stores_model"),
         slowed={name: one.slowdown for name, one in zip(names, machines, strict=True) if one.slowdown > 1},
         prefill=Prefill(prompt_rows * response_tokens, response_tokens, row_s, size_bytes * row_s, moves_kv),
-        disks=DiskCosts(memory_bytes, size_bytes * disk_s, each("miss_share")) if np.isfinite(disk_s).any() else None,
+        disks=DiskCosts(memory_bytes, size_bytes * disk_s) if np.isfinite(disk_s).any() else None,
         gpus=gpus if has_gpu.any() else None,
         rows_max=each("rows_max").astype(np.int64),
         kv_tokens=each("kv_tokens"),

@@ -189,7 +189,6 @@ class Machine:
         compact_share: The least share of their size that experts take here if the mesh is short of memory.
         stores_model: Whether it can load every expert from its own disk.
         cpu_row_share: With a GPU, the same as ``row_share`` for the experts in RAM.
-        miss_share: What paging has cost its decode steps, relative to the cost model's estimate.
         prompt_tokens, response_tokens: The mean lengths of its requests without cached prefixes; 0 if it has had none.
         slowdown: How many times as long as usual it takes for now. Its speeds include that.
         moves_kv: Whether it both offers and receives KV blocks.
@@ -216,7 +215,6 @@ class Machine:
     compact_share: float = 1.0
     stores_model: bool = False
     cpu_row_share: float = ROW_SHARE
-    miss_share: float = 1.0
     prompt_tokens: float = 0.0
     response_tokens: float = 0.0
     slowdown: float = 1.0
@@ -306,12 +304,10 @@ class DiskCosts(NamedTuple):
     Attributes:
         memory_bytes: The experts that fit in its memory.
         expert_s: The time to read one expert from its disk; infinite if it cannot page.
-        miss_share: See `Machine.miss_share`.
     """
 
     memory_bytes: Ints
     expert_s: Floats
-    miss_share: Floats
 
 
 class GpuCosts(NamedTuple):

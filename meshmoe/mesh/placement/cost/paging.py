@@ -97,7 +97,7 @@ def _paged_call_s(mesh: MeshCosts, node: int, held_bytes: int) -> float:
     assert mesh.disks is not None
     resident = mesh.disks.memory_bytes[node] / held_bytes
     missed = 1 - np.interp(resident, np.linspace(0, 1, len(mesh.hit_shares)), mesh.hit_shares)
-    reads = min(1.0, mesh.disks.miss_share[node] * min(1.0, missed / (1 - resident)))
+    reads = min(1.0, missed / (1 - resident))
     return float(reads * mesh.disks.expert_s[node])
 
 

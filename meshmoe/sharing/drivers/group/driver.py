@@ -16,7 +16,7 @@ from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.placement.observer import GROUP_REFRESH_S
-from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.speed_classes import LASTING_S
 from meshmoe.native.exchange import Exchange, cipher
 from meshmoe.network.network import Network
 from meshmoe.sharing.drivers.group import timing
@@ -133,7 +133,7 @@ class GroupDriver:
     async def _joined(self, invite: GroupInvite, found: Exchange | BlockedError) -> None:
         """Take over the connections of an invitation that this node has accepted."""
         if isinstance(found, BlockedError):
-            self._timer.withdraw(found.peer, found, timing.PROBE_S if invite.probe else SETTINGS.group_slow_s)
+            self._timer.withdraw(found.peer, found, timing.PROBE_S if invite.probe else LASTING_S)
         elif invite.probe:
             await self._timer.time(NodeId(invite.members[0]), found)
         elif self._members():  # It has begun to lead meanwhile.

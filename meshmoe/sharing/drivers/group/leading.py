@@ -12,11 +12,12 @@ from msgspec.structs import replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
-from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.gossip.values import Grouping
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
 from meshmoe.mesh.placement.group_machine import (
+    HELD_UP_S,
+    Bypass,
     Dissolve,
     ForgetSpeed,
     GroupEffect,
@@ -26,9 +27,9 @@ from meshmoe.mesh.placement.group_machine import (
     Placed,
     Withdraw,
 )
-from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.speed_classes import LASTING_S
 from meshmoe.native.exchange import Exchange
-from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
+from meshmoe.network.peers import Peers
 from meshmoe.sharing.drivers.group.following import Following
 from meshmoe.sharing.drivers.group.timing import LinkTimer
 from meshmoe.sharing.drivers.pass_budget import PassBudget
@@ -73,8 +74,6 @@ class Leading:
         self._following = following
         self._wake = wake
         self._ended_waited_s = 0.0
-        self._former_times = StepTimes()
-        """The step times of the last group that this node has led."""
 
     @property
     def waited_s(self) -> float:
@@ -82,7 +81,7 @@ class Leading:
         return self._ended_waited_s + (self.leader.exchange.table.waited_ns / 1e9 if self.leader else 0.0)
 
     def check_members(self) -> None:
-        """End this node's group if a member has failed or gone, or if the group has measured slower."""
+        """End this node's group if a member has failed or gone, and have it bypassed while it is held up."""
         if (leader := self.leader) is not None:
             self._timer.shape(leader.exchange, leader.members)
             self.failures += leader.exchange.failure is not None
@@ -91,16 +90,16 @@ class Leading:
     def _observed(self, leader: Leader) -> Observed:
         members = leader.members
         failure = leader.exchange.failure
-        rates = {member: self._peers.rate_bytes_per_s(member) or RATE_UNKNOWN_BYTES_PER_S for member in members[1:]}
+        views = map(self._peers.view.nodes.get, members)
         return Observed(
+            now_s=self._placement.observer.clock(),
             moving=self._placement.is_moving,
             failure=None if failure is None else (members[failure[0]], f"{members[failure[0]]} {failure[1]}"),
             gone=self._timer.unavailable(members),
             is_forced=self._is_forced(members),
-            slow_speedup=leader.speedup if leader.is_too_slow else None,
+            speedup=leader.speedup,
             slowest=min(members[1:], key=lambda member: leader.shares[members.index(member)]),
-            trial_speed=None if leader.trial is None else leader.trial.speed,
-            move_s={member: self._engine.pool.used_bytes / rate for member, rate in rates.items()},
+            is_busy=any(view and view.load and view.load.cpu_taken_percent for view in views),
         )
 
     def _is_forced(self, members: Sequence[NodeId]) -> bool:
@@ -118,7 +117,8 @@ class Leading:
                     self._stop_leading(effect.reason)
                 case ForgetSpeed() if self.leader is not None:
                     self.leader.forget_speedup()
-                    self.leader.trial = self.leader.trial and Trial(self._former_times)
+                case Bypass() if self.leader is not None:
+                    self.leader.bypass(HELD_UP_S)
 
     def dissolve(self, reason: str) -> None:
         """End the group that this node leads, if any, and log a reason that is not empty."""
@@ -132,7 +132,6 @@ class Leading:
             if reason:
                 logger.info("the group of %s has ended: %s", ", ".join(leader.members), reason)
             self._ended_waited_s += leader.exchange.table.waited_ns / 1e9
-            self._former_times = leader.step_times
             self._engine.lead(None)
 
     async def take_turn(self, publish: Callable[[Grouping], None]) -> bool:
@@ -142,13 +141,17 @@ class Leading:
         if observer.postpones_group(computes=self._placement.computes, is_resting=self.budget.is_resting):
             return False
         refreshes = self._engine.is_decoding() and self.budget.allows_routine()
-        if not observer.take_group_news(self._following.exchange, decodes=refreshes):
+        if not observer.take_group_news((self._following.exchange, self._usable()), decodes=refreshes):
             return True
         is_decided = await self.decide()
         if not is_decided:
             observer.retry_group()
         publish(self._grouping())
         return is_decided
+
+    def _usable(self) -> list[NodeId]:
+        """Return the peers that this node may invite now."""
+        return [peer for peer in self._timer.candidates() if not self._timer.is_withdrawn(peer)]
 
     def _grouping(self) -> Grouping:
         blocks = self._engine.backend.blocks
@@ -164,7 +167,7 @@ class Leading:
             self.machine.predicted = {}
             self.dissolve("its links are gone")
             return True
-        mesh, held = await self._placement.present({self._node, *self._timer.candidates()}, budget=self.budget)
+        mesh, held = await self._placement.present({self._node, *self._usable()}, budget=self.budget)
         current = self.leader.members if self.leader else self._following.members
         leaders = {*self._engine.backend.peer_groups, *current[:1]}
         placed = Placed(mesh, held, leaders, bool(self._following.members), self._placement.is_moving)
@@ -180,7 +183,7 @@ class Leading:
         try:
             exchange = await self._connector.invite(group.members)
         except BlockedError as error:
-            self._timer.withdraw(error.peer, error, SETTINGS.group_slow_s)
+            self._timer.withdraw(error.peer, error, LASTING_S)
         except MeshmoeError as error:
             logger.debug("no group: %s", error)
         else:
@@ -198,8 +201,6 @@ class Leading:
         self._timer.shape(exchange, members)
         self.leader = Leader(exchange, members, layers, speeds, link, wake)
         self.leader.speedup_min = group.speedup_min
-        if group.is_on_trial:
-            self.leader.trial = Trial(self._former_times)
         self.machine.handle(group)
         self._engine.lead(self.leader)
         logger.info("%s compute layers %d-%d as a group", ", ".join(members), layers.start, layers.stop - 1)

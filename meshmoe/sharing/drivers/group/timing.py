@@ -174,7 +174,8 @@ class LinkTimer:
             except BusyError:
                 return True
             except MeshmoeError as error:
-                link.times = None
+                if isinstance(error, BlockedError):
+                    link.times = None
                 link.note(error)
             link.probe_at_s = now_s + link.probe_wait_s
             link.probe_wait_s = min(WAIT_S_MAX, 2 * link.probe_wait_s)
@@ -190,14 +191,12 @@ class LinkTimer:
             exchange.close()
         link = self.link(peer)
         if times is None:
-            link.times = None
             link.note(f"the connection to {peer} failed while it was timed")
         else:
             self._peers.observe_transfer(peer, PROBE_BYTES, times.large_s)
             link.probes += 1
             link.timed_s = trio.current_time()
-            holds_still = link.probes <= _FIRST_PROBES or self._placement.is_moving
-            link.times = _combined(link.times or times, times, 1.0 if holds_still else 1.5)
+            link.times = _combined(link.times or times, times)
 
     def shape(self, exchange: Exchange, members: Sequence[str]) -> None:
         """Apply the emulated links, if there are any, to a group's connections."""
@@ -213,6 +212,10 @@ class LinkTimer:
         link = self.link(peer)
         link.withdraw(least_s, trio.current_time())
         link.note(problem)
+
+    def is_withdrawn(self, peer: NodeId) -> bool:
+        """Return whether the link to a peer must not carry a group now."""
+        return self.link(peer).is_withdrawn
 
     def next_return_s(self) -> float:
         """Return the time until a link that is withdrawn or held back may be used; infinite if there is none."""
@@ -236,11 +239,11 @@ class LinkTimer:
         return tuple(offers[: 4 * MEMBERS_MAX])
 
 
-def _combined(before: ExchangeTimes, now: ExchangeTimes, growth_max: float) -> ExchangeTimes:
-    """Return a link's times after another probe. A busy moment must not undo an earlier, better measurement at once.
+def _combined(before: ExchangeTimes, now: ExchangeTimes) -> ExchangeTimes:
+    """Return a link's times after another probe. They are the shortest so far, since other work only adds time.
 
     The small and the large exchange are limited separately, because ``byte_s`` is only the difference between them.
     """
-    small_s = min(now.latency_s, growth_max * before.latency_s)
-    large_s = min(now.large_s, growth_max * before.large_s)
+    small_s = min(now.latency_s, before.latency_s)
+    large_s = min(now.large_s, before.large_s)
     return ExchangeTimes(small_s, max(large_s - small_s, 1e-6) / PROBE_BYTES)

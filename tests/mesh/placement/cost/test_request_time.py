@@ -12,7 +12,7 @@ from meshmoe.mesh.placement.cost.chunks import PromptCosts
 from meshmoe.mesh.placement.cost.from_graph import capacities
 from meshmoe.mesh.placement.cost.groups import Group, group_times, wired_team
 from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, COMPACT_SLOWER, Wires
-from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares
+from meshmoe.mesh.placement.cost.paging import paged_shares
 from meshmoe.mesh.placement.cost.request_time import contributions, request_times
 from meshmoe.mesh.placement.cost.routing import balanced_routes
 from meshmoe.mesh.placement.cost.token_time import layer_costs
@@ -56,11 +56,6 @@ def test_prompts_that_call_only_what_fits_in_memory_read_nothing():
     meshes = (replace(mesh_with(machine(share)), demand=narrow) for share in (1.0, 0.5))
     resident, paging = (request_times(mesh, holding(WHOLE)) for mesh in meshes)
     assert paging.prefill_s[0] == pytest.approx(resident.prefill_s[0], rel=0.01)
-
-
-def test_a_measured_cost_of_paging_never_exceeds_one_read_per_call():
-    mesh = mesh_with(replace(machine(0.5), miss_share=100.0))
-    assert miss_times(mesh, holding(WHOLE), paged_shares(mesh, holding(WHOLE))).max() == pytest.approx(10e6 / 1e9)
 
 
 def test_a_member_of_a_group_reads_its_disk_even_if_another_has_the_same_experts():

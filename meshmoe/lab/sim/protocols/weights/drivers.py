@@ -46,10 +46,6 @@ class _Host(Protocol):
     def decodes(self) -> bool:
         """Whether it takes part in decode steps now."""
 
-    @property
-    def used_bytes(self) -> int:
-        """The size of its resident experts."""
-
     def publish(self, *values: Value) -> None:
         """Publish values about it."""
 
@@ -76,7 +72,6 @@ class Drivers:
         self._counts = counts
         self._note = note
         peers = Peers(host.name, host.gossip.view, Changes(), host.membership)
-        peers.rate_bytes_per_s = lambda peer: link[1]  # type: ignore[method-assign]
         engine: Any = _Engine(host, model, self._began_to_lead)
         placement: Any = _Placement(host, peers)
         links: Any = _Links(host, link, running, self._withdrew)
@@ -107,7 +102,6 @@ class Drivers:
                 report.work_ns += 10**9
             for _ in range(_STEPS_PER_S):
                 leader.measure(1 / _STEPS_PER_S, speedup / _STEPS_PER_S, decode=True)
-                leader.time_step(1, 1 / speedup)
 
     def step(self) -> None:
         """Judge this node's group, choose another if there is cause, and publish both."""
@@ -153,13 +147,12 @@ class _Unlimited(PassBudget):
 
 
 class _Engine:
-    """Stands in for the engine, with its backend and its pool. It has a large KV cache, and times no steps."""
+    """Stands in for the engine and its backend. It has a large KV cache, and times no steps."""
 
     def __init__(self, host: _Host, model: ModelBytes, lead: Callable[[Leader | None], None]) -> None:
         self._host = host
         self.lead = lead
         self.backend = self
-        self.pool = host
         self.model = SimpleNamespace(native=SimpleNamespace(tied=model.loop[1:]))
         self.compute = SimpleNamespace(job_loop=SimpleNamespace(post=lambda _: None))
         self.sizes = SimpleNamespace(moe=range(len(model.expert_bytes)))
@@ -167,7 +160,6 @@ class _Engine:
         self.tokens_max = 0
         self.tokens_max_before = 0
         self.routes = RouteTable()
-        self.cut = None
         self.times = dict[object, object]()
 
     @property
@@ -246,6 +238,9 @@ class _Links:
         if (view := self._views.nodes.get(peer)) is not None:
             self._withdrawals[peer, view.generation].withdraw(least_s, self._host.process.now_s)
         self._withdrew(peer, problem)
+
+    def is_withdrawn(self, peer: NodeId) -> bool:
+        return self._host.process.now_s < self._withdrawals[peer, self._views.nodes[peer].generation].problem_until_s
 
     def offers(self) -> tuple[ExchangeLink, ...]:
         views = self._views.nodes

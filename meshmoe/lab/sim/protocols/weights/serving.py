@@ -27,12 +27,12 @@ from meshmoe.lab.sim.protocols.weights.planner import PlannerPart
 from meshmoe.lab.sim.protocols.weights.world import WeightsNode, WeightsWorld
 from meshmoe.lab.sim.protocols.world import Say
 from meshmoe.mesh.custody.budget import CustodyInputs
-from meshmoe.mesh.gossip.values import Demand, Load, NodeInfo, Plan
+from meshmoe.mesh.gossip.values import Demand, Hardware, Load, NodeInfo, Plan
 from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
-from meshmoe.mesh.slowdown import Slowdown
+from meshmoe.mesh.speed_classes import Slowdown
 from meshmoe.sharing.weights.unit_server import Readers
 
 _LINK: Link = 0.1e-3, 4e6
@@ -40,6 +40,9 @@ _LINK: Link = 0.1e-3, 4e6
 
 _DISTURBANCE = 3.0
 """How many times as long everything measures while weights move."""
+
+_MOMENTS = 3
+"""A node takes the best of so many measurements of its speed."""
 
 _SAMPLE_S = 60.0
 """The interval at which a node gets a new routing sample."""
@@ -60,6 +63,8 @@ class Truth:
         bad_members: The nodes with which a group is slower than predicted.
         slowdowns: How many times as long as usual some nodes take now.
         noise: The error of a node's measured speed, as the standard deviation of its logarithm.
+        jitter: The share by which each single measurement of a machine or a link varies, in either direction.
+        spells: How many times as long some nodes take for the moment, because other programs are using them.
     """
 
     machines: dict[NodeId, Machine]
@@ -69,6 +74,12 @@ class Truth:
     bad_members: frozenset[NodeId] = frozenset()
     slowdowns: dict[NodeId, float] = field(default_factory=dict)
     noise: float = 0.1
+    jitter: float = 0.0
+    spells: dict[NodeId, float] = field(default_factory=dict)
+
+    def slower(self, name: NodeId) -> float:
+        """Return how many times as long as usual a node takes now."""
+        return self.slowdowns.get(name, 1.0) * self.spells.get(name, 1.0)
 
 
 class ServingWorld(WeightsWorld):
@@ -80,7 +91,7 @@ class ServingWorld(WeightsWorld):
         received_bytes: The weights that each node has received.
         stalled_s: For how long requests have waited for experts.
         was_complete: Whether every expert has been resident since the mesh started.
-        last_plans, settled: What each node resumes when it restarts.
+        last_plans, settled, speeds: What each node resumes when it restarts.
     """
 
     def __init__(self, rng: Random, model: ModelBytes, truth: Truth, say: Say = None) -> None:
@@ -93,6 +104,7 @@ class ServingWorld(WeightsWorld):
         self.was_complete = False
         self.last_plans: dict[NodeId, Mask] = {}
         self.settled: dict[NodeId, PlannerSnapshot | None] = {}
+        self.speeds: dict[NodeId, float] = {}
         self.use_model(model)
 
     def use_model(self, model: ModelBytes) -> None:
@@ -101,6 +113,7 @@ class ServingWorld(WeightsWorld):
         self.expert_bytes = {ExpertId(*place): int(size) for place, size in np.ndenumerate(model.expert_bytes)}
         self.sizes = ExpertSizes(self.expert_bytes)
         self.last_plans.clear()
+        self.speeds.clear()
         self._popularity = np.random.default_rng(self.rng.getrandbits(32)).normal(0, 0.7, model.expert_bytes.shape)
 
     def serving(self) -> dict[NodeId, ServingNode]:
@@ -121,6 +134,10 @@ class ServingWorld(WeightsWorld):
         """How many times too long measurements are now."""
         loads = any(node.custody and node.custody.machine.is_loading for node in self.serving().values())
         return _DISTURBANCE if loads else 1.0
+
+    def jitter(self) -> float:
+        """Draw the factor by which a single measurement is off."""
+        return 1 + self.truth.jitter * self.rng.uniform(-1, 1) if self.truth.jitter else 1.0
 
     def decodes(self, name: NodeId) -> bool:
         """Return whether a node takes part in decode steps now."""
@@ -154,9 +171,10 @@ class ServingNode(WeightsNode):
         self._pace = Pace()
         self._turns: dict[Piece, float] = {}
         """The paced pieces that are under way, and when they began."""
-        self._speed = 0.0
+        self._speed = world.speeds.get(name, 0.0)
         """The best measured speed so far, relative to the true one; 0 until it is measured."""
         self._error = float(np.exp(world.rng.gauss(0, world.truth.noise)))
+        self._is_measured = name in world.speeds
         self._slowdown = Slowdown()
         self.use = OwnUse()
         self._sample_due_s = 0.0
@@ -171,12 +189,6 @@ class ServingNode(WeightsNode):
     def limit_bytes(self) -> int:
         """See `WeightsNode.limit_bytes`."""
         return self.capacity_bytes if self._inputs is None else self._inputs.budget.pool_bytes
-
-    @property
-    def used_bytes(self) -> int:
-        """The size of its resident experts."""
-        assert self.custody is not None and self._inputs is not None
-        return self._inputs.budget.size_of(self.custody.resident)
 
     @property
     def decodes(self) -> bool:
@@ -206,9 +218,16 @@ class ServingNode(WeightsNode):
 
     def _info(self) -> NodeInfo:
         machine = self._machine
-        rate = self._speed / machine.read_s
+        rate = self._speed / min(machine.read_s, machine.gpu_s)
+        cpu_rate = self._speed / machine.read_s if machine.has_gpu else 0.0
         return replace(
             super()._info(),
+            card_bytes=machine.gpu_bytes,
+            memory_bytes_per_s=round(cpu_rate),
+            memory_rows_per_s=round(cpu_rate / machine.cpu_row_share / self.world.model.mean_expert_bytes),
+            hardware=Hardware(gpu_name=f"GPU {machine.gpu_s}" if machine.has_gpu else ""),
+            cpu_kind=f"CPU {machine.read_s}",
+            gpu_miss_percent=100,
             maps=True,
             read_bytes_per_s=round(rate),
             expert_rows_per_s=round(rate / machine.row_share / self.world.model.mean_expert_bytes),
@@ -220,7 +239,11 @@ class ServingNode(WeightsNode):
         lengths = self.world.truth.lengths if self.name in self.world.truth.homes else (0, 0)
         loading_bytes = 0 if self._inputs is None else self._inputs.loading.left_bytes
         return replace(
-            super()._load(), loading_bytes=loading_bytes, prompt_tokens=lengths[0], response_tokens=lengths[1]
+            super()._load(),
+            loading_bytes=loading_bytes,
+            prompt_tokens=lengths[0],
+            response_tokens=lengths[1],
+            cpu_taken_percent=int(100 - 100 / self.world.truth.slower(self.name)),
         )
 
     def _publish_plan(self, plan: Plan) -> None:
@@ -257,7 +280,7 @@ class ServingNode(WeightsNode):
         self._inputs.keep_current(self.process.now_s)
         self._measure()
         self._plan()
-        if self.world.truth.is_wired:
+        if self.world.truth.is_wired and not self._machine.has_gpu:
             self._run_group()
         if self.name in self.world.truth.homes:
             self._serve_requests()
@@ -267,18 +290,22 @@ class ServingNode(WeightsNode):
         world = self.world
         if not self._speed and len(self.custody.resident) > world.model.expert_bytes.shape[1]:
             self._speed = self._error * world.rng.uniform(0.8, 1.0)  # It is loading its first experts meanwhile.
-        if self._slowdown.take_probe(is_in_use=self.decodes, may_probe=self._may_probe):
-            slower = world.disturbance * world.truth.slowdowns.get(self.name, 1.0)
-            self._speed = max(self._speed, self._error / slower)
-            self._slowdown.add(slower)
-
-    def _may_probe(self) -> bool:
-        return self._speed > 0 and self.observer.may_probe(self._slowdown.factor)
+        slower = world.truth.slower(self.name)
+        if self._speed and not self._is_measured and not self.is_moving:
+            self._speed = max(self._speed, self._error / slower / min(world.jitter() for _ in range(_MOMENTS)))
+            if slower == 1:
+                self._is_measured = True
+                world.speeds[self.name] = self._speed
+        if not self._speed or not self.observer.may_sample(self._slowdown.factor):
+            self._slowdown.interrupt()
+        elif self._slowdown.is_due(self.process.now_s, is_in_use=self.decodes):
+            self._slowdown.add(world.disturbance * slower * world.jitter(), self.process.now_s)
 
     def _run_group(self) -> None:
         if self.decodes:
             bad = self.world.truth.bad_members.intersection(self.grouping.members[1:])
-            self.grouping.decode((0.5 if bad else 1.5) / self.world.disturbance, bad)
+            slower = max(map(self.world.truth.slower, self.grouping.members), default=1.0)
+            self.grouping.decode((0.5 if bad else 1.5) / (self.world.disturbance * slower * self.world.jitter()), bad)
         self.grouping.step()
 
     def _serve_requests(self) -> None:
@@ -311,7 +338,9 @@ class ServingNode(WeightsNode):
         self.placement.feed(self.observer.planner_view(self.use, timing=timing))
 
     def _link(self, peer: NodeId) -> Link | None:
-        return _LINK[0] * self.world.disturbance**2, _LINK[1]
+        world = self.world
+        slower = max(world.truth.spells.get(end, 1.0) for end in (self.name, peer)) * world.jitter()
+        return _LINK[0] * slower * world.disturbance**2, _LINK[1] / slower
 
     # -- pacing ------------------------------------------------------------------------------------------------------
 
