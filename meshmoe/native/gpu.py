@@ -141,6 +141,7 @@ class DriverTable(Structure):
         ("cooperative_matrices", c_int64),
         ("large_tiles_rows", c_int64),
         ("few_registers", c_int64),
+        ("attention_work_max", c_int64),
     )
 
 

@@ -193,7 +193,8 @@ struct QueryTile {
         kv = part / parts;
         head = kv * group + part % parts * a.tile_heads;
         heads = min_int(a.tile_heads, (kv + 1) * group - head);
-        row = first_row_of(a, (int)gridDim.y - 1 - (int)blockIdx.y); /* the longest contexts start first */
+        /* the longest contexts start first */
+        row = first_row_of(a, a.first_row + (int)gridDim.y - 1 - (int)blockIdx.y);
         rows = a.tile_rows == 1 ? 1 : min_int(a.tile_rows, a.rows[row].first + a.rows[row].run - row);
     }
     HERE_IN int count() const { return heads * rows; }

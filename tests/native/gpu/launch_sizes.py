@@ -58,13 +58,14 @@ class RecordingGpu:
     Attributes:
         most_bytes: The largest launch of each kernel, with its static shared memory.
         work: The multiply-adds that each kernel's launches have announced.
+        most_work: The most that one launch of each kernel has announced.
     """
 
     name = "a recording GPU"
 
     def __init__(self, shared_bytes, compiled_bytes=0, multiprocessors=40):
         self.most_bytes, self._names, self._pinned = {}, [None], []
-        self.work, self._next_work = Counter(), []
+        self.work, self.most_work, self._next_work = Counter(), Counter(), []
         self._functions = dict.fromkeys(FUNCTIONS, CFUNCTYPE(c_int)(lambda: 0)) | {
             "launch": CFUNCTYPE(c_int, c_size_t, *[c_uint] * 7)(self._launch),
             "expect_work": CFUNCTYPE(None, c_uint64)(self._next_work.append),
@@ -81,7 +82,9 @@ class RecordingGpu:
 
     def _launch(self, kernel, *sizes):
         name = self._names[kernel]
-        self.work[name] += self._next_work.pop() if self._next_work else 0
+        work = self._next_work.pop() if self._next_work else 0
+        self.work[name] += work
+        self.most_work[name] = max(self.most_work[name], work)
         self.most_bytes[name] = max(self.most_bytes.get(name, 0), static_bytes(name) + sizes[-1])
         return 0
 

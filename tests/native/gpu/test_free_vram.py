@@ -28,6 +28,7 @@ uint64_t physical[2], budget[2], used[2];
 int open_adapters;
 #define MAY_FAIL if (!strcmp(failing, __func__)) return 3
 int cuDeviceGet(int *device, int number) { *device = number; return 0; }
+int cuDeviceGetAttribute(int *value, int which, int device) { *value = which == 17 && device == 0; return 0; }
 int cuMemGetInfo_v2(size_t *free, size_t *total) { *free = 11ull << 30; *total = 12ull << 30; return 0; }
 int cuDeviceGetPCIBusId(char *to, int size, int device) {
     MAY_FAIL; snprintf(to, size, "0000:0%d:00.0", 2 - device); return 0;
@@ -94,6 +95,11 @@ def free_gib():
 def test_each_gpu_has_the_lower_of_its_own_two_limits(windows):
     windows()
     assert free_gib() == [7, 5]
+
+
+def test_only_the_gpu_with_a_watchdog_limits_its_launches(windows):
+    windows()
+    assert [cuda.CudaGpu(number).driver.attention_work_max for number in range(2)] == [1 << 33, 0]
 
 
 def test_a_game_that_starts_later_is_noticed(windows):

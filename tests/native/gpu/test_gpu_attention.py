@@ -33,3 +33,14 @@ def gpu_with(shared_kib):
 @pytest.mark.parametrize(("shape", "kind", "kv_dtype", "shared_kib"), CASES)
 def test_outputs_and_pages(shape, kind, kv_dtype, shared_kib):
     assert has_the_librarys_bits(gpu_with(shared_kib), shape, kind, kv_dtype)
+
+
+@pytest.mark.parametrize("shape", ["groups", "large group"])
+def test_launches_that_are_divided_for_a_watchdog_have_the_same_bits(shape):
+    launches = []
+    for work_max in (0, 1 << 20, 1):
+        gpu = EmulatedGpu()
+        gpu.driver.attention_work_max = work_max
+        assert has_the_librarys_bits(gpu, shape, "normal", Kind.BF16)
+        launches.append(gpu.count("launches"))
+    assert launches[0] <= launches[1] <= launches[2] > launches[0]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from meshmoe.native import cuda
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_sources import GENERAL
 from meshmoe.native.library import Kind, QkNorm
@@ -82,6 +83,23 @@ def test_launches_announce_their_work(rows):
         products = "matmul_", "tiles_", "plain_"
         assert 1 <= announced("Mistral Large", products, kind) / (3 * 12288 * 28672) < 8
         assert announced("Kimi-K2", products, kind) >= 9 * 3 * 7168 * 2048
+
+
+@pytest.mark.parametrize(
+    ("model", "position"),
+    [("Qwen3-30B-A3B", 250_000), ("Gemma-4-26B-A4B", 60_000), ("DeepSeek-V3.2", 160_000), ("MiniMax-M3", 250_000)],
+)
+def test_no_launch_of_a_long_context_outlasts_a_watchdog(model, position):
+    """The GPU is a GTX 1650, and the chunk follows a cached prefix, so no earlier step has shown its cost."""
+    work = []
+    for limit in (0, cuda._WATCHED_WORK_MAX):
+        gpu = RecordingGpu(64 << 10, multiprocessors=14)
+        gpu.driver.attention_work_max = limit
+        MODELS[model](Kind.Q4_K).run(gpu, [(1024, position)])
+        work.append(gpu.work)
+    assert work[0] == work[1]
+    assert 0 < gpu.most_work["attend_prefill_"] <= 14 * limit
+    assert all(most <= 2 * 14 * limit for name, most in gpu.most_work.items() if name.startswith("weigh_"))
 
 
 @pytest.mark.parametrize("has_matrices", [False, True])

@@ -302,7 +302,7 @@ typedef struct {
     float clip;
     float soft_cap;
     int32_t row_count;
-    int32_t first_row; /* of a launch for decode */
+    int32_t first_row; /* of a launch for decode; for prefill, its first tile */
     int32_t tile_rows; /* the most rows and heads of a thread block */
     int32_t tile_heads;
     int32_t chunks;       /* the most that a row sees in decode */

@@ -63,10 +63,23 @@ static int compiled_shared_bytes(const Gpu *c) {
     return (int)(c->driver.compiled_bytes ? c->driver.compiled_bytes : c->driver.shared_bytes);
 }
 
-/* Announce the work of `queries` that each see up to `last` + 1 positions. */
-static void expect_attention(const Gpu *c, const GpuAttention *a, int64_t queries, int last) {
+/* Return the multiply-adds of `queries` that each see up to `last` + 1 positions. */
+static int64_t work_of_queries(const GpuAttention *a, int64_t queries, int last) {
     const int seen = a->window ? least_of_two(last + 1, abs(a->window) + a->ahead + CODE_CHUNK) : last + 1;
-    expect_work(c, queries * seen * (a->head_dim + a->value_dim));
+    return queries * seen * (a->head_dim + a->value_dim);
+}
+static void expect_attention(const Gpu *c, const GpuAttention *a, int64_t queries, int last) {
+    expect_work(c, work_of_queries(a, queries, last));
+}
+/* Return how many of `tiles` one launch may have, so that a display's watchdog does not reset the GPU. A tile has
+ * `parts` thread blocks. Every multiprocessor gets as many blocks, because fewer would not end sooner. */
+static int tiles_per_launch(const Gpu *c, int tiles, int parts, int64_t block_work) {
+    if (!c->driver.attention_work_max) {
+        return tiles;
+    }
+    const int64_t rounds = c->driver.attention_work_max / block_work;
+    const int64_t fitting = (rounds ? rounds : 1) * c->driver.multiprocessors / parts;
+    return fitting < tiles ? greater_of(1, (int)fitting) : tiles;
 }
 static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
     const int shared_bytes = compiled_shared_bytes(c);
@@ -80,8 +93,13 @@ static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int 
     }
     const int parts = a->kv_heads * divide_up(group, a->tile_heads) * divide_up(a->value_dim, VALUE_TILE);
     const int smem_bytes = 2 * (prefill_stage_pieces(shared_bytes) * piece_bytes(shared_bytes) + STEPS_BYTES);
-    expect_attention(c, a, (int64_t)parts * tiles * QUERY_TILE, last);
-    launch_kernel(c, ATTEND_PREFILL, parts, tiles, 1, 256, smem_bytes, a);
+    const int64_t block_work = work_of_queries(a, QUERY_TILE, last);
+    const int at_once = tiles_per_launch(c, tiles, parts, block_work);
+    for (a->first_row = 0; a->first_row < tiles; a->first_row += at_once) {
+        const int some = least_of_two(at_once, tiles - a->first_row);
+        expect_work(c, block_work * parts * some);
+        launch_kernel(c, ATTEND_PREFILL, parts, some, 1, 256, smem_bytes, a);
+    }
 }
 
 /* Return the shared memory of attend_decode() without its pieces. */

@@ -52,6 +52,7 @@ typedef struct {
     int64_t cooperative_matrices; /* whether prefill uses them: see kernels/vulkan/matrix_units.h */
     int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
     int64_t few_registers;        /* whether to avoid the kernels that keep the most sums in registers */
+    int64_t attention_work_max;   /* unless 0, the most multiply-adds per multiprocessor in prefill attention */
 } Driver;
 enum { DRIVER_OUT_OF_MEMORY = 2, DRIVER_NOT_READY = 600 };
 enum { EVENT_WITHOUT_TIMING = 2 };
