@@ -123,6 +123,7 @@ def announce(
         routed=_routed_work(network, worker),
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
         longest_route=None if worker.routes is None else worker.routes.longest_route(),
+        disk_bytes=worker.disk_use.size_bytes,
         model_bytes=_blurred_size(worker.serving.account),
         slow_paths=_announced_slow_paths(network, worker),
     )

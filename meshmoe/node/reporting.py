@@ -236,6 +236,7 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             loading_bytes_per_s=load.loading_bytes_per_s,
             paged_bytes=excess_bytes if excess_bytes > _PAGED_SHARE_MIN * peer.capacity_bytes else 0,
             cpu_taken_percent=load.cpu_taken_percent,
+            disk_bytes=load.disk_bytes,
             disk_problem=load.disk_problem,
             slow_paths=list(load.slow_paths),
             memory_offer=load.offer,

@@ -53,6 +53,7 @@ from meshmoe.sharing.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.sharing.remote.client import Client
 from meshmoe.sharing.remote.releases import SequenceReleases
 from meshmoe.sharing.remote.server import Server
+from meshmoe.sharing.weights.disk_use import DiskUse
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.state.offers import next_offer
 from meshmoe.state.settings import NodeSettings
@@ -88,6 +89,7 @@ class Worker:
         spares: Limits the unused experts on disk; None unless the weights came from peers.
         hub: Downloads the experts that no node has any more.
         rechecks: Checks the files of the weights again while they are in use.
+        disk_use: Measures the space that those take.
         cpu: How much of the CPU other programs take.
         disk: Measures the disk that it pages experts from; None if it cannot page.
         settings: The node's options.
@@ -117,6 +119,7 @@ class Worker:
     hub: HubFallback
     cpu: CpuContention
     rechecks: FileChecks
+    disk_use: DiskUse
     settings: NodeSettings
     speeds: SpeedSource
     rates: MeasuredRates
@@ -136,7 +139,7 @@ class Worker:
         """Work until cancelled. ``on_warm`` is called when the GPUs have their weights."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.hub
+            upkeep = self.groups, self.spares, self.rechecks, self.disk_use, self.memory, self.context, self.hub
             for part in (*parts, *upkeep):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
@@ -336,6 +339,7 @@ async def create_worker(
         groups=GroupDriver(settings, network, engine, placement),
         spares=spares,
         hub=HubFallback(network, source, custody),
+        disk_use=DiskUse(source, settings.cache_dir, pool, network.activity),
         rechecks=FileChecks(
             files,
             pool,

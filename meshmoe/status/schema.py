@@ -77,6 +77,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         paged_bytes: Size of the experts that it holds beyond its memory, and so pages from disk.
         cpu_taken_percent: The share of its compute threads for which other programs have left no core in the last
             10 s, in steps of 25.
+        disk_bytes: The disk space that the shared model takes on it, with packed copies; 0 while that is unknown.
         slow_paths: The slower paths that it takes, each with what to do. Another node reports the first four of the
             shared model, beginning with its ``gpu_warning``.
         disk_problem: Why its disk keeps it from holding experts, or `DISK_FULL`; empty as a rule.
@@ -138,6 +139,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     can_page: bool = False
     paged_bytes: int = 0
     cpu_taken_percent: int = 0
+    disk_bytes: int = 0
     disk_problem: str = ""
     slow_paths: list[str] = []
     stored_models: list[str] = []

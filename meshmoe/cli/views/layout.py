@@ -19,7 +19,20 @@ type Paragraph = tuple[str, str, str]
 
 _LABEL_CHARS = 10
 _GAP = "  "
-_NUMERIC = {"RAM", "VRAM", "WEIGHTS", "CAPACITY", "EXPERTS", "SLICES", "PING", "BANDWIDTH", "SENT", "RECEIVED", "CALLS"}
+_NUMERIC = {
+    "RAM",
+    "VRAM",
+    "WEIGHTS",
+    "DISK",
+    "CAPACITY",
+    "EXPERTS",
+    "SLICES",
+    "PING",
+    "BANDWIDTH",
+    "SENT",
+    "RECEIVED",
+    "CALLS",
+}
 _SHORTENED = ("NODE", "DEVICE", "LAYERS")
 """Columns whose cells may be cut short, but not below `_SHORTENED_CHARS_MIN`."""
 _SHORTENED_CHARS_MIN = 12

@@ -129,7 +129,7 @@ def _node_table(status: NodeStatus, width: int, rows_max: int) -> Iterator[Text]
         shown = sorted(shown[: rows_max - 1])
     layers = held_layers(status)
     rows = [_node_row(status.peers[i], layers[i]) for i in shown]
-    yield from table(rows, width, optional=("PING", "WEIGHTS", "RAM", "VRAM", "DEVICE"))
+    yield from table(rows, width, optional=("PING", "DISK", "WEIGHTS", "RAM", "VRAM", "DEVICE"))
     if omitted:
         states = Counter(status.peers[i].state for i in omitted)
         counts = ", ".join(f"{count} {state}" for state, count in states.most_common())
@@ -151,6 +151,7 @@ def _node_row(peer: PeerStatus, layers: str) -> Row:
         "VRAM": cell(gpu_bytes and (format_size(own_bytes) if own_bytes > 0 else "shared")),
         "RAM": cell(peer.ram_bytes and format_size(peer.ram_bytes)),
         "WEIGHTS": cell(present and format_size(peer.held_bytes)),
+        "DISK": cell(present and peer.disk_bytes and format_size(peer.disk_bytes)),
         "LAYERS": cell(layers),
         "PING": cell(present and peer.rtt_ms is not None and format_duration(peer.rtt_ms / 1000)),
     }

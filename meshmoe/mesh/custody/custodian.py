@@ -26,6 +26,9 @@ from meshmoe.mesh.custody.vacancies import Repairs, Vacancies
 _DOUBLINGS_MAX = 10
 """How often the wait before a takeover doubles at most."""
 
+_STALLED_START_S = 5.0
+"""If a starting mesh has got no further expert for this long, second copies no longer wait for it."""
+
 type _Admit = Callable[[ExpertSet], ExpertSet]
 """Admits as many of some experts to memory as it can, and returns those."""
 
@@ -45,6 +48,9 @@ class Custodian:
         """Residents whose file is lost. They are dropped as soon as they can be fetched again."""
         self._startable = NO_EXPERTS
         """During a review, the experts for which an intake could still start."""
+        self._lacking_count: int | None = None
+        """How many experts no node has held at the last review. It stays 0 once all have had a holder."""
+        self._lacking_changed_s = 0.0
 
     @property
     def to_take_over(self) -> ExpertSet:
@@ -125,6 +131,7 @@ class Custodian:
         context = self._context
         self._startable = self._intakes.startable()
         self._start(context.needed, self._admit_by_paging, context.needed, is_urgent=True)
+        self._startable -= self._copies_that_wait()
         # The mesh cannot serve without the experts that no node holds.
         for experts in (repairs.own - context.survey.held, repairs.own):
             self._start(experts, self._admit_own_vacancies, repairs.from_hub)
@@ -133,6 +140,23 @@ class Custodian:
         if (repairs.own | repairs.neglected) <= context.memory.admitted:
             for experts in (context.wants & context.wants_first, context.wants):
                 self._start(experts, context.memory.reserve)
+
+    def _copies_that_wait(self) -> ExpertSet:
+        """Return the experts that a starting mesh fetches only once it serves, because it already has a copy of them.
+
+        They would take links and cores from the experts that it lacks:
+        test_a_starting_mesh_fetches_second_copies_only_once_it_can_serve.
+        """
+        context = self._context
+        if self._lacking_count == 0:
+            return NO_EXPERTS
+        held = context.survey.held | context.book.resident
+        if (count := len(context.sizes.experts - held)) != self._lacking_count:
+            self._lacking_count = count
+            self._lacking_changed_s = context.now
+        if not count or context.has_come(self._lacking_changed_s + _STALLED_START_S):
+            return NO_EXPERTS
+        return held - context.on_disk
 
     def _start(
         self, experts: ExpertSet, admit: _Admit, from_hub: ExpertSet = NO_EXPERTS, *, is_urgent: bool = False

@@ -219,6 +219,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """The shared model's memory on it, with the used KV cache rounded down to a power of two. Only for display."""
     slow_paths: Annotated[tuple[SlowPath, ...], Meta(max_length=SLOW_PATHS_MAX)] = ()
     """Why its GPU is unused, and the slower paths that it takes. Only for display."""
+    disk_bytes: ByteCount = 0
+    """The disk space that the shared model takes on it, with packed copies. Only for display."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

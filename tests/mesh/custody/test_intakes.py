@@ -18,9 +18,8 @@ def receiver(count):
     return Alone(count, capacity=ROOMY, on_disk=(), sizes=dict.fromkeys(range(count), DEFAULT.batch_bytes))
 
 
-def complete_all(node, sources):
-    """Let some sources supply whatever they are asked for."""
-    done = 0
+def complete_all(node, sources, done=0):
+    """Let some sources supply whatever they are asked for, from the fetch with the number ``done`` on."""
     while done < len(node.fetches):
         intake = node.fetches[done]
         done += 1
@@ -37,10 +36,23 @@ def test_a_node_fetches_from_several_holders_at_once_and_more_from_the_faster():
     assert Counter(intake.source for intake in node.fetches) == {"fast": 36, "slow": 4}
 
 
+def test_a_starting_mesh_fetches_second_copies_only_once_it_can_serve():
+    node = receiver(40)
+    first = view("first", capacity=0, stores=True)
+    node.see(first, view("peer", capacity=ROOMY, copies=range(20)))
+    node.feed(Want(some(*range(30))))
+    complete_all(node, ["first", "peer"])
+    assert node.machine.resident == some(*range(20, 30))
+    node.see(first, view("peer", capacity=ROOMY, copies=[*range(20), *range(30, 40)]))
+    complete_all(node, ["first", "peer"], done=10)
+    assert node.machine.resident == some(*range(30))
+
+
 def test_the_whole_model_supplies_only_what_no_peer_has_received_yet():
     node = receiver(40)
     node.see(view("first", capacity=0, stores=True), view("peer", capacity=ROOMY, copies=range(30)))
     node.feed(Want(node.experts))
+    node.wait(5)
     complete_all(node, ["peer"])
     assert union(intake.experts for intake in node.fetches if intake.source == "first") <= some(*range(30, 40))
     assert node.machine.resident == some(*range(30))
