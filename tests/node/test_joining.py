@@ -11,6 +11,8 @@ from trio.testing import MockClock
 from meshmoe.core.errors import CapacityError, JoinError, PeerError, cause
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.inventory import directory_bytes
+from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.returning import is_returning
@@ -139,6 +141,44 @@ def test_what_was_fetched_is_not_fetched_again_and_damage_is_mended(tmp_path, mo
     assert sent[0] > 0
     assert sent[1] == 0
     assert 0 < sent[2] <= damaged[0] + 1024
+
+
+@pytest.mark.slow
+def test_a_received_trunk_is_hashed_once_however_often_its_node_starts(tmp_path, model, monkeypatch):
+    hashed = []
+    new_hash = UnitChecks.new_hash
+    monkeypatch.setattr(UnitChecks, "new_hash", lambda *given: hashed.append(given[1:]) or new_hash(*given))
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            await mesh.add("with-files", model, 0.4)
+            hashed.clear()
+            for _ in range(2):
+                node = await mesh.add("bare", None, 0.8)
+                await mesh.settle()
+                trunk_bytes = node.model_source.source.trunk_bytes
+                await mesh.remove(node)
+            assert hashed.count((UnitName("trunk"), trunk_bytes)) == 1
+
+    trio.run(main)
+
+
+@pytest.mark.slow
+def test_the_status_has_the_disk_use_of_each_machine(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("meshmoe.sharing.weights.disk_use._LOOK_S", 0.2)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            first = await mesh.add("with-files", model, 0.4)
+            bare = await mesh.add("bare", None, 0.8)
+            await mesh.settle()
+            files = {"with-files": model.glob("*.safetensors"), "bare": [bare.model_source.source.directory]}
+            expected = {name: directory_bytes(*paths) for name, paths in files.items()}
+            with trio.fail_after(60):
+                while {peer.node: peer.disk_bytes for peer in first.status().peers} != expected:
+                    await trio.sleep(0.1)
+
+    trio.run(main)
 
 
 def test_too_little_capacity_says_how_much_is_missing_until_a_node_joins(tmp_path, model):

@@ -146,6 +146,8 @@ class UnitChecks:
         if recalled and begin < end <= size_bytes and self._blocks_match(unit, size_bytes, recalled, begin, pieces):
             return True
         with self._locks.setdefault(unit, threading.Lock()):  # a peer asks for several pieces at once
+            if recalled and begin == end:  # The caller asks about the whole unit.
+                self.confirm(unit, size_bytes, recalled)
             if unit not in self._known:
                 is_whole = (begin, end) == (0, size_bytes)
                 state = self.new_hash(unit, size_bytes)

@@ -401,7 +401,7 @@ class Preparer:
         peers = partial(self._peers_with, lambda one: one.has_trunk)
         while True:
             try:
-                source = await fetch_model(model, store_dir, self._client, peers)
+                source = await fetch_model(model, store_dir, self._client, peers, self._settings.cache_dir)
             except JoinError as error:
                 logger.debug("fetching %s: %s", model.name, error)
                 await trio.sleep(REPORT_S)

@@ -57,7 +57,7 @@ async def model_of_mesh(
         return [first, *(peer for peer in others if peer != first)]
 
     store_dir = (await trio.to_thread.run_sync(store_for, settings.state_dir, welcome.model_digest)).parent
-    return await fetch_model(welcome, store_dir, network.unit_client, peers)
+    return await fetch_model(welcome, store_dir, network.unit_client, peers, settings.cache_dir)
 
 
 async def fetch_model(
@@ -65,6 +65,7 @@ async def fetch_model(
     store_dir: Path,
     unit_client: UnitClient,
     peers: Callable[[], Sequence[NodeId]],
+    cache_dir: Path | None = None,
 ) -> ModelSource:
     """Fetch the configuration, tokenizer and trunk of the mesh's model, resuming any earlier transfer.
 
@@ -73,6 +74,7 @@ async def fetch_model(
         store_dir: The parent directory of this node's stores.
         unit_client: Performs the transfers.
         peers: Returns the nodes to try, best first.
+        cache_dir: Keeps the checksums of a verified trunk, so that no later start computes its digest again.
 
     Raises:
         JoinError: No peer could supply the files.
@@ -94,11 +96,12 @@ async def fetch_model(
         else:
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
         with closed_on_error(store):
-            await trio.to_thread.run_sync(protect_and_verify, store)
+            await trio.to_thread.run_sync(protect_and_verify, store, cache_dir)
             with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
                 await trio.to_thread.run_sync(write_whole, directory / NAME_FILE, name.encode())
             for unit in store.missing():
                 await unit_client.fetch(store, unit, peers, outage_s=_OUTAGE_S)
+            await trio.to_thread.run_sync(store.verify_trunk, cache_dir)  # It only stores the checksums by now.
     except PeerError as error:
         raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to resume") from error
     except OSError as error:

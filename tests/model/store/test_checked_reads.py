@@ -130,6 +130,17 @@ def test_a_mapped_table_is_verified_in_spite_of_cached_checksums(tiny, tmp_path)
         source.read_trunk_tensor(key, mapped=True)
 
 
+def test_a_mapped_table_needs_no_digest_while_the_cached_checksums_match(tiny, tmp_path, monkeypatch):
+    Checkpoint.open(tiny()).manifest(cache_dir=tmp_path)
+    source = Checkpoint.open(tiny())
+    source.manifest(cache_dir=tmp_path)
+    hashed = []
+    new_hash = checks.UnitChecks.new_hash
+    monkeypatch.setattr(checks.UnitChecks, "new_hash", lambda *given: hashed.append(given[1].kind) or new_hash(*given))
+    source.read_trunk_tensor(source.layout.trunk[0], mapped=True)
+    assert "trunk" not in hashed
+
+
 def test_a_gguf_model_does_not_depend_on_its_cache(tmp_path):
     source = Checkpoint.open(small_gguf(tmp_path / "m.gguf", "Q4_K_M"), cache_dir=tmp_path / "cache")
     manifest = source.manifest(cache_dir=tmp_path / "cache")

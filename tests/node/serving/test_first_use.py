@@ -8,9 +8,11 @@ import torch
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import PACKED
+from meshmoe.core.system import system
 from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import TensorFiles
+from meshmoe.model.trunk import load_trunk
 from meshmoe.native import packed_files
 from meshmoe.native.matrix import pack, plain_matrix
 from meshmoe.node.local import first_use
@@ -123,6 +125,55 @@ async def test_no_weight_is_read_twice_before_the_first_token(tmp_path, hashed, 
         _, client = await start(mesh, path)
         tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
         assert sum(sizes) == weight_bytes
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_crash_or_a_damaged_byte_at_any_stage_changes_no_token(tmp_path, hashed, monkeypatch):
+    """A copy of the cache from just before a file gets its name is what ``kill -9`` would leave then."""
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1)
+    stages = {}
+    replace = system.replace
+
+    def stage_of(file):
+        return file.parent.parent.name, file.suffix, file.name.startswith("trunk")
+
+    def copy_and_replace(source, target):
+        if tmp_path / "first" / "cache" in target.parents and stage_of(target) not in stages:
+            stages[stage_of(target)] = tmp_path / str(len(stages))
+            shutil.copytree(tmp_path / "first" / "cache", stages[stage_of(target)] / "cache")
+        replace(source, target)
+
+    async def answer(directory):
+        async with open_test_mesh(directory) as mesh:
+            _, client = await start(mesh, path)
+            tokens = tokens_of(await complete(client, "m", prompt=PROMPT[:5]))
+            await unload(client)
+            return tokens
+
+    with monkeypatch.context() as patch:
+        patch.setattr(system, "replace", copy_and_replace)
+        (tmp_path / "first").mkdir()
+        expected = await answer(tmp_path / "first")
+    assert {("gguf", ".json", False), (PACKED, "", False), (PACKED, "", True)} <= stages.keys()
+    for directory in stages.values():
+        assert await answer(directory) == expected
+    for pattern in ("gguf/*/tokenizer.json", "*.msgpack", f"{PACKED}/*/trunk-*", f"{PACKED}/*/0*"):
+        file = min((tmp_path / "first" / "cache").glob(pattern))
+        content = bytearray(file.read_bytes())
+        content[len(content) // 2] ^= 1
+        file.write_bytes(content)
+        assert await answer(tmp_path / "first") == expected
+
+
+def test_the_tokenizer_of_a_new_model_is_converted_only_when_it_is_needed(tmp_path):
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0")
+    opened = Checkpoint.open(path, cache_dir=tmp_path / "cache", defers_tokenizer=True)
+    assert not opened.recall_manifest(tmp_path / "cache")
+    opened.provisional_manifest()
+    load_trunk(opened)
+    assert not list(tmp_path.glob("cache/**/tokenizer.json"))
+    assert opened.manifest(cache_dir=tmp_path / "cache") == Checkpoint.open(path).manifest()
 
 
 def test_a_file_that_changes_before_it_is_hashed_gets_no_digest(tmp_path):
