@@ -16,6 +16,7 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.manage.models import delete_model, remove_packed
+from meshmoe.cli.manage.backup.settings import restored_dir
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.api_key import kept_key_path
 from meshmoe.cli.starting.own_mesh import chosen_state_note
@@ -160,6 +161,7 @@ def _other_files() -> Iterator[_Kept]:
     if settings_path().is_file():
         found.append(_Kept("settings", settings_path(), [settings_path()]))
     found.append(_Kept("API key", kept_key_path(), [kept_key_path()]))
+    found.append(_Kept("files of restored settings", restored_dir(), [restored_dir()]))
     return (one for one in found if any(path.exists() for path in one.paths))
 
 

@@ -359,6 +359,16 @@ def test_the_files_that_settings_name_move_with_them(tmp_path, machine, invoke):
     assert not (tmp_path / "old").exists()
 
 
+def test_a_key_is_restored_without_the_old_machines_address(tmp_path, machine, invoke):
+    machine("old", f"http = '192.0.2.7:11434'\napi-key-file = '{tmp_path / 'old/key.txt'}'\n").mkdir(parents=True)
+    (tmp_path / "old/key.txt").write_text("a-long-secret-of-the-office")
+    invoke("backup", str(tmp_path / "backup"))
+    shutil.rmtree(tmp_path / "old")
+    machine("new")
+    assert "left out the setting http: " in invoke("restore", str(tmp_path / "backup")).stdout
+    assert path_setting("api-key-file").read_text() == "a-long-secret-of-the-office"
+
+
 def test_the_key_of_a_flags_file_is_saved_itself(tmp_path, machine, invoke):
     machine("old", "http = '127.0.0.1:0'\n").mkdir(parents=True)
     (tmp_path / "old/key.txt").write_text("a-long-secret-of-the-office")

@@ -31,6 +31,11 @@ _OF_PORT = ("http", "api-key-file", "tls-cert", "tls-key", "trust-network")
 """These are restored together, so that a port never opens with less protection than it had."""
 
 
+def restored_dir() -> Path:
+    """Return the directory with the files of restored settings."""
+    return settings_path().absolute().with_name("restored-files")
+
+
 def named_files(settings: str) -> dict[str, Path]:
     """Return the small files that the text of a settings file names, by key."""
     values = {setting.key: setting.value for setting in parse_settings(settings) if setting.key in _NAMING_FILES}
@@ -93,6 +98,10 @@ def restored_settings(text: str, files: Mapping[str, bytes], api_key: bytes, mac
         if has_lost_key and "http" in keys and "api-key-file" not in keys:
             result.refused[keys] = "the backup lacks the file of the port's API key"
         elif problem := check.add(group):
+            key_only = [setting for setting in group if setting.key == "api-key-file" and len(group) > 1]
+            if key_only and not check.add(key_only):  # it protects the port that the user opens instead
+                added += key_only
+                keys = tuple(key for key in keys if key != "api-key-file")
             result.refused[keys] = problem
         else:
             added += group
@@ -119,7 +128,7 @@ def _places_for(files: Mapping[str, bytes], own_text: str, text: str, own: Mappi
         if not files.get(key) or (path.is_file() and path.stat().st_size):
             continue
         if key not in own:
-            places[key] = settings_path().absolute().with_name("restored") / f"{key}{path.suffix}"
+            places[key] = restored_dir() / f"{key}{path.suffix}"
         elif own_paths.get(key) == path:
             places[key] = path
     return places
