@@ -1,4 +1,4 @@
-"""Asks once, before the first start in the background, whether the node should always be there for programs."""
+"""Asks once, before the first start in the background, whether to start at login and to open the API's port."""
 
 from __future__ import annotations
 
@@ -36,27 +36,29 @@ def offer_autostart(settings: NodeSettings, variables: dict[str, str]) -> None:
     answer_file = settings.state_dir / ANSWER_FILE
     if not can_ask() or answer_file.exists():
         return
-    offers = [] if starts_at_login() else ["start meshmoe at every login"]
+    asks_login = not starts_at_login()
+    if asks_login:
+        if (is_wanted := _ask("Start meshmoe at every login?", default=True)) is None:
+            return
+        if is_wanted:
+            _start_at_login(variables)
+        else:
+            _say("You are not asked again. `meshmoe setup` does that later.")
+    opened = ""
     address = _free_address() if settings.http is None else ""
     if address:
-        offers.append(f"open its API to all users and programs of this machine at {address}")
-    if not offers:
-        return
-    question = ", and ".join(offers)
-    is_wanted = _ask(f"{question[0].upper()}{question[1:]}?")
-    if is_wanted is None:
-        return
-    with suppress(OSError, MeshmoeError):  # the start reports a directory that cannot be written
-        system.make_private_directory(settings.state_dir)
-        write_whole(answer_file, address.encode() if is_wanted else b"")
-    if not is_wanted:
-        later = f"`meshmoe setup` and `meshmoe settings set http {address or f'{LOOPBACK}:{_PORTS[0]}'}`"
-        _say(f"You are not asked again. {later} do that later.")
-        return
-    if not starts_at_login():
-        _start_at_login(variables)
-    if address:
-        _open_api(address)
+        question = f"Open the API at {address}? Every user and program of this machine could use it without a key."
+        if (is_wanted := _ask(question, default=False)) is None:
+            return
+        if is_wanted:
+            opened = address
+            _open_api(address)
+        else:
+            _say(f"You are not asked again. `meshmoe settings set http {address}` does that later.")
+    if asks_login or address:
+        with suppress(OSError, MeshmoeError):  # the start reports a directory that cannot be written
+            system.make_private_directory(settings.state_dir)
+            write_whole(answer_file, opened.encode())
 
 
 def _free_address() -> str:
@@ -67,17 +69,17 @@ def _free_address() -> str:
     return ""
 
 
-def _ask(question: str) -> bool | None:
-    """Ask a question whose default is yes. Returns None if nobody answers."""
+def _ask(question: str, *, default: bool) -> bool | None:
+    """Ask a question. Returns None if nobody answers."""
     while True:
-        click.echo(f"{question} [Y/n]: ", err=True, nl=False)
+        click.echo(f"{question} [{'Y/n' if default else 'y/N'}]: ", err=True, nl=False)
         line = sys.stdin.readline() if system.wait_readable(0, _ANSWER_S) else ""
         if not line:
             click.echo("no answer", err=True)
             return None
         answer = line.strip().lower()
         if answer in ("", "y", "yes", "n", "no"):
-            return not answer.startswith("n")
+            return answer.startswith("y") if answer else default
 
 
 def _start_at_login(variables: dict[str, str]) -> None:

@@ -15,7 +15,7 @@ FLAGS_FILE = "flags.json"
 """The `Flags` of the last start."""
 
 ANSWER_FILE = "first-run"
-"""Exists once the user has answered the first start's question: the address of the API that was opened, or nothing."""
+"""Exists once the user has answered the first start's questions: the address of the API that was opened, or nothing."""
 
 type Flags = dict[str, list[str]]
 """The values of flags by their keys, both as ``meshmoe settings set`` takes them."""

@@ -171,7 +171,9 @@ def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothin
     (state / "first-run").unlink()
     command = "run", "edge-12m", "Hello", "--max-tokens", "2"
     first = Terminal(*command)
-    first.until(b"at every login, and open its API")
+    first.until(b"at every login?")
+    first.type(b"y\n")
+    first.until(b"Open the API")
     first.type(b"y\n")
     assert first.end() == 0, first.shown
     assert (home / ".config/systemd/user/default.target.wants/meshmoe.service").is_file()

@@ -48,7 +48,7 @@ def answer(tmp_path, monkeypatch, capsys, ollamas_port):
 
 
 def test_yes_does_both_until_that_is_undone(answer, invoke, ollamas_port):
-    shown, settings = answer("what?\n\n")
+    shown, settings = answer("what?\n\nyes\n")
     assert settings.http == ("127.0.0.1", first_run._PORTS[1])
     assert f"http://127.0.0.1:{settings.http[1]}/v1" in shown
     assert setup.starts_at_login()
@@ -57,8 +57,14 @@ def test_yes_does_both_until_that_is_undone(answer, invoke, ollamas_port):
     assert (shown, settings.http, setup.starts_at_login()) == ("", None, False)
 
 
+def test_enter_starts_at_login_but_opens_no_port(answer):
+    shown, settings = answer("\n\n")
+    assert ("without a key. [y/N]" in shown, setup.starts_at_login(), settings.http) == (True, True, None)
+    assert answer("y\ny\n")[0] == ""
+
+
 def test_no_is_remembered_but_silence_is_not(answer):
-    for typed, is_asked in (("", True), ("No\n", True), ("y\n", False)):
+    for typed, is_asked in (("", True), ("No\n", True), ("No\nn\n", True), ("y\n", False)):
         shown, settings = answer(typed)
         assert ("[Y/n]" in shown, settings.http, setup.starts_at_login()) == (is_asked, None, False)
 
@@ -71,7 +77,7 @@ def test_only_what_is_missing_is_offered(answer, invoke):
 
 
 def test_a_node_starts_without_the_offered_port_if_that_is_taken(answer, caplog):
-    _, settings = answer("y\n")
+    _, settings = answer("y\ny\n")
     assert required_http(settings) is None
     assert _usable_http(settings) == settings.http
     with socket.create_server(settings.http):
@@ -83,7 +89,7 @@ def test_a_login_item_that_cannot_be_written_is_a_warning(answer, monkeypatch, t
     (tmp_path / "file").touch()
     item = setup._login_item({})._replace(path=tmp_path / "file/item")
     monkeypatch.setattr(setup, "_login_item", lambda *_: item)
-    shown, settings = answer("y\n")
+    shown, settings = answer("y\ny\n")
     assert "warning: no node starts at login" in shown
     assert settings.http is not None
 
