@@ -26,7 +26,6 @@ import ipaddress
 import logging
 import os
 import re
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -55,7 +54,7 @@ from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting.api_key import keep_api_key, kept_api_key, kept_key_path
 from meshmoe.cli.starting.crashes import recording_crashes
 from meshmoe.cli.starting.last_start import dropped_flags
-from meshmoe.cli.starting.next_start import next_command_line
+from meshmoe.cli.starting.next_start import NextStart
 from meshmoe.cli.starting.own_mesh import (
     leaving_warnings,
     note_chosen_state,
@@ -244,6 +243,7 @@ def join(  # noqa: D103 - the help text stands above
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
         check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
         return settings, named
+    next_start = NextStart()
     inherit_sockets([local_address(socket_path), *([] if settings.http is None else [tcp_address(*settings.http)])])
     if not (settings.insecure or new_mesh or peers):
         require_no_insecure_mesh(state)
@@ -296,14 +296,14 @@ def join(  # noqa: D103 - the help text stands above
         if new_mesh and (aside := set_mesh_aside(state)) is not None:
             logger.warning("starting a new mesh; to return to the old one, use --state %s", aside)
         seeks_mesh = model is None and not new_mesh and not settings.no_model
-        serve = partial(live, settings, discovery, log, seeks_mesh, note)
+        serve = partial(live, settings, discovery, log, seeks_mesh, note, next_start)
         try:
             trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise
             logger.warning("%s", cause(error))
-            sys.orig_argv = next_command_line()
+            next_start.prepare()
             remove_background_note(socket_path)
             pass_on_sockets()
             system.restart()

@@ -262,7 +262,7 @@ async def wait_until_served(node: Node, console: Console) -> None:
             printed = True
             console.print(f"not serving yet: {status.serving.reason}", markup=False, soft_wrap=True)
             if not any(peer.needed_experts for peer in status.peers):
-                print_join_command(console, status, node.settings)
+                print_join_command(console, status, node.settings, node.join_token)
         await trio.sleep(_pause_s(status, 0.25))
 
 
@@ -271,13 +271,16 @@ def _pause_s(status: NodeStatus, least_s: float) -> float:
     return max(least_s, _PAUSE_S_PER_EXPERT * status.model.experts if status.model is not None else 0.0)
 
 
-def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings) -> None:
+def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings, token: Callable[[], str]) -> None:
     """Print the command that joins another node, on a line of its own so that it is easy to copy.
 
     It includes the options that all nodes should share. If only this machine can reach the node, it also gives
-    the new node its own name, socket and ports. Only a terminal gets a token.
+    the new node its own name, socket and ports. Only a terminal gets a ``token``, which may be empty.
     """
-    if not status.join_command or (status.secured and not console.is_terminal):  # logs end up in bug reports
+    join_command = "" if status.secured else status.join_command
+    if status.secured and console.is_terminal and (word := token()):  # logs end up in bug reports
+        join_command = f"meshmoe join --peer {word}"
+    if not join_command:
         console.print(f"  add a machine: {command('token new')}", markup=False, soft_wrap=True)
         return
     own = next((peer.address for peer in status.peers if peer.is_self), "")
@@ -297,7 +300,7 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
             options.append("--no-settings")
     where = f"this machine (others cannot reach {own})" if is_local else "another machine"
     console.print(f"  join from {where}:", markup=False)
-    line = status.join_command.replace("--peer", " ".join([*options, "--peer"]), 1)
+    line = join_command.replace("--peer", " ".join([*options, "--peer"]), 1)
     console.print(f"    {line}", style="bold", markup=False, soft_wrap=True)
 
 

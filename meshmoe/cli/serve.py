@@ -34,7 +34,7 @@ from meshmoe.cli.progress import (
     waiting,
 )
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
-from meshmoe.cli.starting.next_start import check_next_start
+from meshmoe.cli.starting.next_start import NextStart
 from meshmoe.cli.starting.own_mesh import other_members
 from meshmoe.cli.starting.records import required_http
 from meshmoe.cli.starting.terminal import can_ask
@@ -79,18 +79,19 @@ async def live(
     settings: NodeSettings,
     discovery: bool,
     log: Log,
-    seeks_mesh: bool = True,
-    note: Callable[[str], None] = lambda _: None,
+    seeks_mesh: bool,
+    note: Callable[[str], None],
+    next_start: NextStart,
 ) -> None:
     """Run a node until it has left the mesh or is stopped.
 
     With ``discovery`` it looks for a mesh and announces itself by multicast DNS. ``seeks_mesh`` lets a node without a
     model and without peers join a mesh that it discovers, or else offer a model to a user at a terminal. ``note``
-    receives what that offer is waiting for.
+    receives what that offer is waiting for. ``next_start`` checks a restart.
     """
     system.explain_mapping_faults(_MAPPING_FAULT, CheckpointError.exit_code)
     if not discovery:
-        await _live_announced(settings, None, log, seeks_mesh, note)
+        await _live_announced(settings, None, log, seeks_mesh, note, next_start)
         return
     places = partial(places_now, everywhere() if settings.is_private else settings.listen[0], settings.advertise)
     async with (
@@ -98,7 +99,7 @@ async def live(
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(beacon.follow)
-        await _live_announced(settings, beacon, log, seeks_mesh, note)
+        await _live_announced(settings, beacon, log, seeks_mesh, note, next_start)
         nursery.cancel_scope.cancel()
 
 
@@ -106,8 +107,9 @@ async def _live_announced(
     settings: NodeSettings,
     beacon: Beacon | None,
     log: Log,
-    seeks_mesh: bool = True,
-    note: Callable[[str], None] = lambda _: None,
+    seeks_mesh: bool,
+    note: Callable[[str], None],
+    next_start: NextStart,
 ) -> None:
     console = log.console()
     known = not settings.insecure and was_member(settings.state_dir)
@@ -166,7 +168,7 @@ async def _live_announced(
                 networks=settings.trusted_networks,
                 tls=settings.tls,
                 owner=owner,
-                check_start=lambda: check_next_start(settings, has_gpu=node.status().gpu is not None),
+                check_start=lambda: next_start.check(settings, has_gpu=node.status().gpu is not None),
                 task_status=task_status,
             )
         api_ended.set()
@@ -307,7 +309,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  web page: {command('open')}", markup=False, soft_wrap=True)
         console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
     if status.model is None or status.phase != "serving":
-        print_join_command(console, status, node.settings)
+        print_join_command(console, status, node.settings, node.join_token)
         console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
         return
     console.print(
@@ -322,7 +324,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  {paging}: add a machine, or raise --capacity", style="yellow", markup=False, soft_wrap=True)
     if status.gpu is not None:
         console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
-    print_join_command(console, status, node.settings)
+    print_join_command(console, status, node.settings, node.join_token)
     try:
         example = first_request(status.model.name, chats=bool(node.shared.loaded().tokenizer.chat_template))
     except NotReadyError:  # the mesh has switched again

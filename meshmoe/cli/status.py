@@ -28,8 +28,7 @@ _HELP = """Show the mesh's health, model, nodes and speed on one screen.
   meshmoe status --graph mesh.svg   draw the mesh
   meshmoe status --json | jq .serving.tokens_per_s
 
-No join token is shown; to add a machine, run `meshmoe token new`. Only the JSON
-that a program reads from a pipe has one, in `join_command`.
+No join token is shown; to add a machine, run `meshmoe token new`.
 """
 
 
@@ -56,9 +55,8 @@ def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_jso
     if as_json:
         # Start from the node's own object, which may have fields that this version does not know.
         fields = msgspec.json.decode(body)
+        fields["join_command"] = decoded.join_command
         on_screen = sys.stdout.isatty()
-        if on_screen:
-            fields["join_command"] = decoded.join_command
         click.echo(msgspec.json.format(msgspec.json.encode(fields), indent=2 if on_screen else -1).decode())
         return
     if graph is not None:

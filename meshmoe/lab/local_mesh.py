@@ -168,9 +168,14 @@ class LocalNode:
 
     async def join_token(self, timeout_s: float = START_TIMEOUT_S) -> str:
         """Return the ``--peer`` value for joining through this node. Raises `NodeFailedError` like `wait_status`."""
-        status = await self.wait_status(lambda s: bool(s["model"] and s["peers"]), "listening", timeout_s)
-        word: str = status["join_command"].split()[-1]
-        return word
+        await self.wait_status(lambda s: bool(s["model"] and s["peers"]), "listening", timeout_s)
+        return await self.own_token()
+
+    async def own_token(self) -> str:
+        """Return what `join_token` does without waiting, or an empty string. Raises like `status`."""
+        async with self.client(10.0) as client:
+            word: str = (await client.get("/mesh/own-token")).raise_for_status().json()["word"]
+            return word
 
     def last_words(self) -> str:
         """Return the last error in the log, and the log's last line."""

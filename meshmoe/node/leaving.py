@@ -24,8 +24,8 @@ DRAIN_TIMEOUT_S = 30.0
 _CHECK_VALID_S = 5.0
 """A node that has waited longer for its requests checks its next start again."""
 
-type StartCheck = Callable[[], Awaitable[str]]
-"""Raises `MeshmoeError` if the node would not start again. Returns a warning for the user, or an empty string."""
+type StartCheck = Callable[[], Awaitable[None]]
+"""Raises `MeshmoeError` if the node would not start again."""
 
 
 async def leave(node: Host, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
@@ -84,8 +84,7 @@ async def restart(node: Host, check_start: StartCheck | None, cancelled: trio.Ev
     async with accepted.restart:
         try:
             require_wanted()
-            if warning := await _check_unless_cancelled(check_start, cancelled):
-                yield LeaveProgress(0, 0, warning, is_warning=True)
+            await _check_unless_cancelled(check_start, cancelled)
             checked_s = trio.current_time()
             async with aclosing(accepted.drain()) as counts:
                 async for remaining, total in counts:
@@ -103,20 +102,19 @@ async def restart(node: Host, check_start: StartCheck | None, cancelled: trio.Ev
             yield step
 
 
-async def _check_unless_cancelled(check_start: StartCheck | None, cancelled: trio.Event) -> str:
+async def _check_unless_cancelled(check_start: StartCheck | None, cancelled: trio.Event) -> None:
     async def watch() -> None:
         await cancelled.wait()
         nursery.cancel_scope.cancel()
 
-    warning = ""
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
-            warning = "" if check_start is None else await check_start()
+            if check_start is not None:
+                await check_start()
             nursery.cancel_scope.cancel()
     except Exception as group:
         raise cause(group) from None
-    return warning
 
 
 def _must_wake(node: Host) -> bool:

@@ -362,7 +362,7 @@ class Node:
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
-        return summary.status_of(self, self.refusal(), self.join_token())
+        return summary.status_of(self, self.refusal(), self.join_token() if self.settings.insecure else "")
 
     def join_token(self) -> str:
         """Return the ``--peer`` value for other nodes: a token, or an address if insecure. Empty until there is one."""

@@ -19,8 +19,8 @@ from meshmoe.status.schema import NodeStatus, ServingStatus
 from meshmoe.status.slowdowns import find_slowdowns
 
 
-def status_of(node: Host, problem: MeshmoeError | None, word: str) -> NodeStatus:
-    """Return a snapshot of a node's status. ``problem`` is its refusal, if any, and ``word`` its join token."""
+def status_of(node: Host, problem: MeshmoeError | None, address: str) -> NodeStatus:
+    """Return a snapshot of a node's status. ``problem`` is its refusal, and ``address`` joins an insecure mesh."""
     shared = node.shared
     network = shared.network
     worker = shared.worker
@@ -42,7 +42,7 @@ def status_of(node: Host, problem: MeshmoeError | None, word: str) -> NodeStatus
         transfers=node.reading if shared.phase == Phase.STARTING else [],
         experts_wanted=0,
         faults={},
-        join_command=f"meshmoe join {'--insecure ' * node.settings.insecure}--peer {word}" if word else "",
+        join_command=f"meshmoe join --insecure --peer {address}" if address else "",
         secured=not node.settings.insecure,
         members=len(known.records) if known is not None else 0,
         encoders=node.models.encoder_backends(),

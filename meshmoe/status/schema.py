@@ -539,8 +539,8 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         custody: Experts that this node guarantees to keep; None until the model is loaded.
         loop_late_p99_ms: The 99th percentile of event loop lag over the last 30 s.
         weights_received_bytes: The weights that peers have sent to this node since its start.
-        join_command: The command that joins another machine. It contains a token, so only the Unix socket reports it,
-            and ``meshmoe status`` keeps it off the screen with `without_join_token`.
+        join_command: The command that joins another machine to an ``--insecure`` mesh. It is empty in any other mesh,
+            because no status contains a join token.
         faults: Error counters: invalid messages by kind, timeouts and retries.
         faults_by_peer: Counters of invalid messages, by the member that sent them.
         spot_checks: None without ``--spot-check``.
@@ -627,7 +627,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
 
 
 def without_join_token(status: NodeStatus) -> NodeStatus:
-    """Return a status that is safe to print: its ``join_command`` is empty if it contained a token."""
+    """Return a status that is safe to print, even if its node has not been restarted since an upgrade."""
     return msgspec.structs.replace(status, join_command="") if PREFIX in status.join_command else status
 
 

@@ -136,6 +136,9 @@ class ScriptedService(StandInNode):
     def history(self) -> list[HistorySample]:
         return self.samples
 
+    def join_token(self) -> str:
+        return "mm1-scripted"
+
     def status(self) -> NodeStatus:
         self.statuses += 1
         return NodeStatus(
@@ -207,7 +210,7 @@ class ScriptedService(StandInNode):
             ],
             custody=CustodyStatus(experts=5, intakes=1, migrations=2, lost=["1/3"], lost_total=1, given=3, taken=4),
             experts_wanted=4,
-            join_command="meshmoe join --peer 10.0.0.1:7337",
+            join_command="",
             faults=dict(self.faults),
             links=[LinkStatus(nodes=("a", "b-with-a-longer-name"), rtt_ms=1.25, rate_bytes_per_s=62_500_000)],
             migrations=[

@@ -31,7 +31,7 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for(tmp
         covered=4, total=8, replicas_mean=1, missing_bytes=9 << 20, holder_map_digest="", holders_by_layer=[]
     )
     service = ScriptedService()
-    waits = replace(service.status(), serving=lacking, coverage=coverage, transfers=[], join_command="meshmoe join x")
+    waits = replace(service.status(), serving=lacking, coverage=coverage, transfers=[])
     serves = replace(
         waits, serving=ServingStatus(ready=True, reason=""), coverage=replace(coverage, covered=8, missing_bytes=0)
     )
@@ -45,6 +45,7 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for(tmp
             settings=NodeSettings(node="a", socket_path=Path("/s"), state_dir=tmp_path, cache_dir=Path()),
             shared=SimpleNamespace(loaded=lambda: service),
             status=lambda: waits,
+            join_token=service.join_token,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve._announce, node, ("0.0.0.0", 8080), Console(file=said, width=80), None)
@@ -65,12 +66,12 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for(tmp
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]", "192.0.2.7"])
 def test_the_join_command_has_all_that_a_second_node_needs(host, tmp_path):
-    status = replace(ScriptedService().status(), join_command="meshmoe join --peer mm1-x")
+    status = replace(ScriptedService().status(), secured=True)
     status.peers[0].address, status.peers[1].node = f"{host}:7337", "node2"
     socket = tmp_path / "my nodes" / "a.sock"
     settings = NodeSettings(node="a", socket_path=socket, state_dir=Path(), cache_dir=Path(), weights="8bit")
     said = io.StringIO()
-    print_join_command(Console(file=said, force_terminal=True, color_system=None), status, settings)
+    print_join_command(Console(file=said, force_terminal=True, color_system=None), status, settings, lambda: "mm1-x")
     given = join.make_context("join", shlex.split(said.getvalue().splitlines()[-1])[2:]).params
     assert (given["peers"], given["weights"], given["kv_cache_type"]) == (("mm1-x",), "8bit", "auto")
     if host == "192.0.2.7":

@@ -270,6 +270,16 @@ def test_the_secret_is_rotated_while_the_mesh_works(tmp_path, model):
     trio.run(main)
 
 
+def test_no_status_has_a_join_token(tmp_path):
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            first = await mesh.add("first", None, 1.0, no_model=True)
+            assert first.join_token().startswith("mm1-")
+            assert "mm1-" not in repr(first.status())
+
+    trio.run(main)
+
+
 def test_an_insecure_mesh_says_so(tmp_path, model, caplog):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

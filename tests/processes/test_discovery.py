@@ -124,7 +124,7 @@ def test_a_lone_node_in_the_background_is_private_until_it_invites(tmp_path: Pat
             lone.start()
             await mesh.wait_serving("a")
             await said(lone, "add a machine")
-            assert (listening_hosts(lone), (await lone.status())["join_command"]) == ({"tcp 127.0.0.1"}, "")
+            assert (listening_hosts(lone), await lone.own_token()) == ({"tcp 127.0.0.1"}, "")
             async with lone.client() as client:
                 token = (await client.post("/mesh/tokens")).json()["word"]
             with trio.fail_after(60):

@@ -56,12 +56,12 @@ def test_every_client_reaches_the_node_also_after_a_restart(path):
 def test_the_port_has_the_rights_of_the_socket(path):
     async def status(**options):
         async with httpx2.AsyncClient(**options) as client:
-            return (await client.get("/mesh/status")).json()
+            return (await client.get("/mesh/own-token")).status_code
 
     with Served(ScriptedService(), path, (LOOPBACK, 0)) as served:
         local = trio.run(lambda: status(transport=async_socket_transport(path), base_url="http://node"))
         public = trio.run(lambda: status(base_url=f"http://{LOOPBACK}:{served.addresses.http[1]}", trust_env=False))
-    assert local["join_command"] != public["join_command"]
+    assert (local, public) == (200, 403)
 
 
 @pytest.mark.parametrize("echoes", [False, True])

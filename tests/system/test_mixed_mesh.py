@@ -90,7 +90,7 @@ def test_a_recurrent_model_has_the_same_bits_and_survives_a_kill_on_either_syste
 
             # This node gets its trunk from Windows, which also computes for it: only one expert fits.
             small = mesh.add("small", *FLAGS, "--capacity", "40KiB")
-            small.start("--peer", json.loads(await windows.run("status", "--json"))["join_command"].split()[-1])
+            small.start("--peer", (await windows.run("token", "new")).split()[0])
             await mesh.wait_serving("windows", "small")
             assert await results(small) == expected
 

@@ -219,6 +219,12 @@ async def tokens(request: Request) -> JsonResponse:
     return JsonResponse({"tokens": keeper.tokens()})
 
 
+async def own_token(request: Request) -> JsonResponse:
+    """Answer ``GET /mesh/own-token`` with the ``word`` for ``--peer`` that a start prints. It may be empty."""
+    node: Node = request.app.state.service
+    return JsonResponse({"word": node.join_token()})
+
+
 async def one_token(request: Request) -> Response:
     """Answer ``DELETE /mesh/tokens/{id}``."""
     await _keeper(request).revoke_token(request.path_params["id"])
@@ -399,7 +405,7 @@ async def mesh_events(request: Request) -> ASGIApp:
         feed: StatusFeed = request.app.state.feed
         last = b""
         try:
-            with feed.watching(private=_sees_token(request)) as watcher, suppress(NotReadyError):
+            with feed.watching() as watcher, suppress(NotReadyError):
                 async with watching(request):
                     while True:
                         await pieces.send(await watcher.next())
@@ -415,8 +421,7 @@ async def mesh_events(request: Request) -> ASGIApp:
 async def mesh_status(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/status``."""
     feed: StatusFeed = request.app.state.feed
-    status = await feed.next_status()
-    return JsonResponse(status if _sees_token(request) else _without_token(status))
+    return JsonResponse(await feed.next_status())
 
 
 async def mesh_history(request: Request) -> JsonResponse:
@@ -432,10 +437,9 @@ WATCHERS_MAX = 256
 
 
 class Watcher:
-    """A subscriber to the status feed, with a queue of one event. Only a private one sees the join command's token."""
+    """A subscriber to the status feed, with a queue of one event."""
 
-    def __init__(self, *, private: bool) -> None:
-        self.private = private
+    def __init__(self) -> None:
         self._pending: bytes | None = None
         self._arrived = trio.Event()
 
@@ -486,20 +490,20 @@ class StatusFeed:
         return self.status()
 
     @contextmanager
-    def watching(self, *, private: bool) -> Iterator[Watcher]:
-        """Subscribe to the feed. The first event is a full status. ``private`` is for the user who runs this node.
+    def watching(self) -> Iterator[Watcher]:
+        """Subscribe to the feed. The first event is a full status.
 
         Raises:
             OverloadedError: There are too many watchers.
         """
         if len(self._watchers) >= WATCHERS_MAX:
             raise OverloadedError(f"this node already has {WATCHERS_MAX} watchers: poll GET /mesh/status instead")
-        watcher = Watcher(private=private)
+        watcher = Watcher()
         if not self._watchers:
-            self._shown = msgspec.to_builtins(_without_token(self.status()))
+            self._shown = msgspec.to_builtins(self.status())
             self._someone.set()
         # Start from the status that the others received last, so that the next patch applies to everybody.
-        whole = self._whole(private=private)
+        whole = encode_event(self._shown, "status")
         watcher.put(whole, whole)
         self._watchers.add(watcher)
         try:
@@ -518,19 +522,14 @@ class StatusFeed:
                 self._tell()
 
     def _tell(self) -> None:
-        now = msgspec.to_builtins(_without_token(self.status()))
+        now = msgspec.to_builtins(self.status())
         patch = encode_event(merge_patch(self._shown, now), "patch")
         self._shown = now
         samples = self._new_samples()
-        wholes: dict[bool, bytes] = {}
+        is_any_behind = any(watcher._pending is not None for watcher in self._watchers)
+        whole = encode_event(now, "status") if is_any_behind else b""
         for watcher in self._watchers:
-            if watcher.private not in wholes and watcher._pending is not None:
-                wholes[watcher.private] = self._whole(private=watcher.private)
-            watcher.put(samples + patch, wholes.get(watcher.private, b""))
-
-    def _whole(self, *, private: bool) -> bytes:
-        shown = {**self._shown, "join_command": self.status().join_command} if private else self._shown
-        return encode_event(shown, "status")
+            watcher.put(samples + patch, whole)
 
     def _new_samples(self) -> bytes:
         history = self._service.history()
@@ -538,15 +537,6 @@ class StatusFeed:
             return b""
         self._samples_end_s = history[-1].at_s
         return encode_event(history[-1], "sample")
-
-
-def _sees_token(request: Request) -> bool:
-    return caller_of(request).permission is Permission.SOCKET
-
-
-def _without_token(status: NodeStatus) -> NodeStatus:
-    """Remove the join token from a status. A TCP client may be another user, even on a loopback port."""
-    return msgspec.structs.replace(status, join_command="")
 
 
 def merge_patch(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:

@@ -41,6 +41,7 @@ from meshmoe.api.admin.mesh import (
     mesh_trace,
     one_model,
     one_token,
+    own_token,
     rotate,
     tokens,
 )
@@ -381,6 +382,7 @@ _ROUTES_BY_PERMISSION = {
         Route("/mesh/files", member_files, methods=["POST"]),
         Route("/mesh/fallbacks", mesh_fallbacks),
         Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
+        Route("/mesh/own-token", own_token),
         Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
         Route("/mesh/state", api_keys.state_directory),
         Route("/mesh/keys", api_keys.keys, methods=["GET", "POST"]),

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 import click
+import msgspec
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
@@ -34,6 +35,7 @@ from meshmoe.cli.starting.crashes import LOG_FILE, open_new_log, warn_of_crash
 from meshmoe.cli.starting.first_run import offer_autostart
 from meshmoe.cli.starting.model_offers import confirm_download
 from meshmoe.cli.starting.records import required_http
+from meshmoe.cli.starting.service_environment import DETACHED
 from meshmoe.cli.starting.terminal import can_ask, is_listening, node_runs
 from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.cli.starting.variables import login_variables, path_variables
@@ -201,7 +203,7 @@ def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeSt
     words = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
     words += [] if stored_value("model") else ["--no-model"]
     environment = os.environ | path_variables()
-    environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), BACKGROUND_VARIABLE: "1"}
+    environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), BACKGROUND_VARIABLE: DETACHED}
     try:
         with open_new_log(settings.socket_path, settings.state_dir) as log:
             warn_of_crash(settings.socket_path)
@@ -228,7 +230,13 @@ def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeSt
     if not status.serving.ready:
         console.print(f"  the mesh's model is not served yet: {addressed(status.serving.reason)}", markup=False)
     if status.peers:
-        print_join_command(console, status, settings)
+        print_join_command(console, status, settings, partial(_own_token, settings))
+
+
+def _own_token(settings: NodeSettings) -> str:
+    with suppress(MeshmoeError):
+        return str(msgspec.json.decode(NodeClient(settings.socket_path).get("/mesh/own-token"))["word"])
+    return ""
 
 
 def _wait_until_served(
@@ -255,7 +263,7 @@ def _wait_until_served(
                 if status.coverage is not None and status.coverage.missing_bytes and not has_explained:
                     has_explained = True
                     console.print(f"not serving yet: {status.serving.reason}", markup=False)
-                    print_join_command(console, status, settings)
+                    print_join_command(console, status, settings, partial(_own_token, settings))
                 show(steps(status))
             time.sleep(_POLL_S)
     return None

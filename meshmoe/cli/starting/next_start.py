@@ -9,15 +9,13 @@ from __future__ import annotations
 import os
 import re
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 import psutil
 import trio
 
+from meshmoe.cli.starting.service_environment import Launch, service_variables, with_changes
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.system.base import BACKGROUND_VARIABLE
 from meshmoe.state.settings import NodeSettings
 
 CHECK_COMMAND = "check-restart"
@@ -41,46 +39,67 @@ class RunningNode(msgspec.Struct):
     has_gpu: bool
 
 
-def next_command_line() -> list[str]:
-    """Return `sys.orig_argv` for the next start, which stays in the mesh that this one has begun."""
-    return [word for word in sys.orig_argv if word != "--new-mesh"]
+class NextStart:
+    """The command line and the environment of the next process. Create it when this one starts."""
+
+    def __init__(self) -> None:
+        self._variables = service_variables()
+        self._checked: Launch | None = None
+
+    async def check(self, settings: NodeSettings, *, has_gpu: bool) -> None:
+        """Check the next start of the node in this process, and download its model.
+
+        Raises:
+            ConfigError: The node would not come back.
+        """
+        try:
+            launch = with_changes(_own_launch(), self._variables)
+            await _check(launch, _running_node(settings, has_gpu=has_gpu))
+        except ConfigError as error:
+            raise ConfigError(f"{settings.node} keeps running, because it would not start again: {error}") from None
+        self._checked = launch
+
+    def prepare(self) -> None:
+        """Give this process what the next one inherits. A service's changes apply only if they have been checked."""
+        launch = self._checked or _own_launch()
+        sys.orig_argv = launch.words
+        if self._checked is not None:
+            for name in os.environ.keys() - launch.environment.keys():
+                del os.environ[name]
+            os.environ.update(launch.environment)
 
 
-async def check_next_start(settings: NodeSettings, *, has_gpu: bool) -> str:
-    """Check the next start of the node in this process, and download its model. Returns a warning, if there is one.
+def _own_launch() -> Launch:
+    """Return this process's launch, for a node that stays in the mesh that this one has begun."""
+    return Launch([word for word in sys.orig_argv if word != "--new-mesh"], dict(os.environ))
 
-    Raises:
-        ConfigError: The node would not come back.
-    """
+
+def _running_node(settings: NodeSettings, *, has_gpu: bool) -> RunningNode:
     listening = (one.laddr for one in psutil.Process().net_connections("tcp") if one.status == psutil.CONN_LISTEN)
     paths = os.fsencode(settings.socket_path.absolute()), os.fsencode(settings.state_dir.absolute())
     addresses = [(host, port) for host, port in listening]
-    running = RunningNode(*paths, addresses, str(settings.device), has_gpu)
-    words = [sys.executable, *next_command_line()[1:]]
+    return RunningNode(*paths, addresses, str(settings.device), has_gpu)
+
+
+async def _check(launch: Launch, running: RunningNode) -> None:
+    words = [sys.executable, *launch.words[1:]]
     words[len(sys.orig_argv) - len(sys.argv) + 1] = CHECK_COMMAND
     try:
         check = await trio.run_process(
-            words, stdin=msgspec.json.encode(running), capture_stdout=True, capture_stderr=True, check=False
+            words,
+            stdin=msgspec.json.encode(running),
+            env=launch.environment,
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
         )
     except OSError as error:
-        problem = f"{sys.executable} cannot be run ({error.strerror}): stop the node with `meshmoe leave`, and start it"
-    else:
-        if not check.returncode:
-            return _environment_warning()
-        problem = _last_error(check.stderr) or f"its check has ended with code {check.returncode}"
-    raise ConfigError(f"{settings.node} keeps running, because it would not start again: {problem}")
+        remedy = "stop the node with `meshmoe leave`, and start it"
+        raise ConfigError(f"{sys.executable} cannot be run ({error.strerror}): {remedy}") from None
+    if check.returncode:
+        raise ConfigError(_last_error(check.stderr) or f"its check has ended with code {check.returncode}")
 
 
 def _last_error(output: bytes) -> str:
     last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
     return re.sub("^meshmoe: ", "", last_line)
-
-
-def _environment_warning() -> str:
-    """Warn if the service's file of variables is newer than its process, which keeps its environment."""
-    with suppress(OSError, RuntimeError):
-        file = Path.home() / ".config" / "meshmoe.env"
-        if BACKGROUND_VARIABLE in os.environ and file.stat().st_mtime > psutil.Process().create_time() + 1:
-            advice = "run `systemctl --user restart meshmoe`, or on macOS log in again"
-            return f"the changes in {file} apply only when the service starts: {advice}"
-    return ""

@@ -37,7 +37,7 @@ def restart(socket_path: Path) -> None:
 
     The node first checks that it would start again. It serves until its running requests have ended, and Ctrl-C cancels
     the restart until then. New requests then wait for the next process, except on Windows. It keeps its flags and its
-    environment, and moves no weights.
+    environment, apart from a service's changes in ~/.config/meshmoe.env, and moves no weights.
     """
     client = NodeClient(socket_path)
     log_path = Path(os.fsdecode(client.get("/mesh/state"))) / LOG_FILE

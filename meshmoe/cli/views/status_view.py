@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -67,7 +66,7 @@ def watch_status(client: NodeClient, *, experts: bool, as_json: bool, verbose: b
     statuses = watched(client)
     if as_json:
         for status in statuses:
-            click.echo(msgspec.json.encode(without_join_token(status) if sys.stdout.isatty() else status).decode())
+            click.echo(msgspec.json.encode(without_join_token(status)).decode())
     elif not console.is_terminal:
         for status in statuses:
             click.echo(_one_line(status))

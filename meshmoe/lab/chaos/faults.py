@@ -207,13 +207,14 @@ class Faults:
     async def _send_garbage(self, fault: Fault) -> bool:
         try:
             status = await self._nodes[fault.node].status()
+            token = await self._nodes[fault.node].own_token()
         except httpx2.HTTPError:
             return False  # the node is frozen or down
-        if not status["peers"] or not status["join_command"]:
+        if not status["peers"] or not token:
             return False  # it has been restarted meanwhile
         host, _, port = status["peers"][0]["address"].rpartition(":")
         endpoints = Endpoints(host, int(port), int(port) + 1, int(port) + 2)
-        contact = parse_peer(status["join_command"].split()[-1])
+        contact = parse_peer(token)
         if fault.kind == "noise":
             await _send_noise(endpoints, fault.lasts_s, self._rng)
         else:

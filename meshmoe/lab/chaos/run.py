@@ -231,7 +231,7 @@ class _Run:
 
     async def _record_statuses(self) -> None:
         for name, node in self._nodes.items():
-            self._watch.record(name, node.pid, await node.status())
+            self._watch.record(name, node.pid, await node.status(), await node.own_token())
 
     async def inject_faults(self, load: WaveLoad) -> None:
         """Run the load and the faults, and return when the last of both has ended."""

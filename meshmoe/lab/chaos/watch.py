@@ -64,13 +64,13 @@ class MeshWatch:
             with trio.move_on_after(2.0), suppress(httpx2.HTTPError, OSError):
                 pid = node.pid
                 status = await node.status()
-                self.record(name, pid, status)
+                self.record(name, pid, status, await node.own_token())
                 if status["groups"] is not None:
                     leaders += any(group["members"][0] == name for group in status["groups"]["groups"])
         return leaders
 
-    def record(self, name: str, pid: int, status: Mapping[str, Any]) -> None:
-        """Take note of a status of a node's process."""
+    def record(self, name: str, pid: int, status: Mapping[str, Any], join_token: str = "") -> None:
+        """Take note of a status of a node's process, and of its join token."""
         if status["groups"] is not None:
             self._waited_s[name, pid] = status["groups"]["waited_s"]
         serving = status["serving"]
@@ -78,8 +78,8 @@ class MeshWatch:
             return
         if serving["ready"] and status["coverage"] is not None:  # A sleeping model has no KV cache.
             self._context_tokens[name, pid] = status["model"]["context_tokens"]
-        if status["join_command"]:
-            self._join_tokens[name, pid] = status["join_command"].split()[-1]
+        if join_token:
+            self._join_tokens[name, pid] = join_token
         sources = serving["draft_sources"]
         counts = {
             "relay steps": serving["relay_steps"],

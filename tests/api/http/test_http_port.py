@@ -298,7 +298,7 @@ def test_where_the_key_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_what_lets_others_into_the_mesh_is_for_the_socket_only(port: int) -> None:
     """Whoever can open a loopback port need not be this user: no token, and no say in who belongs to the mesh."""
     base = f"http://127.0.0.1:{port}"
-    assert httpx2.get(f"{base}/mesh/status").json()["join_command"] == ""
+    assert httpx2.get(f"{base}/mesh/own-token").status_code == 403
     with httpx2.stream("GET", f"{base}/mesh/events") as response:
         assert "mm1-" not in next(line for line in response.iter_lines() if line.startswith("data: "))
     for method, path in (

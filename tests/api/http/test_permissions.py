@@ -18,6 +18,7 @@ CHANGING = {"/api/create", "/api/copy", "/api/delete", "/mesh/model", "/mesh/lea
 SOCKET_ONLY = {
     *("/mesh/address", "/mesh/fallbacks", "/mesh/page", "/mesh/rotate", "/mesh/expel", "/mesh/forget"),
     *(
+        "/mesh/own-token",
         "/mesh/tokens",
         "/mesh/tokens/x",
         "/mesh/keys",

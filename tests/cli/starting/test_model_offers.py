@@ -285,7 +285,7 @@ def test_one_command_has_each_node_download_its_part(hub, tmp_path, request, mon
     first = join(tmp_path, *flags)
     request.addfinalizer(first.process.kill)
     first.until(b"--peer mm1-")
-    token = json.loads(NodeClient(tmp_path / "m.sock").get("/mesh/status"))["join_command"].split()[-1]
+    token = json.loads(NodeClient(tmp_path / "m.sock").get("/mesh/own-token"))["word"]
     second = join(tmp_path, *flags, "--peer", token, name="b", socket_name="b.sock")
     request.addfinalizer(second.process.kill)
     second.until(b"--peer mm1-")

@@ -3,7 +3,6 @@
 import os
 import socket
 import sys
-import time
 from types import SimpleNamespace
 
 import httpx2
@@ -11,6 +10,7 @@ import pytest
 import trio
 
 from meshmoe.cli.starting import checks, next_start
+from meshmoe.cli.starting.service_environment import DETACHED
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
@@ -166,14 +166,38 @@ def test_only_the_running_nodes_own_ports_are_no_obstacle(tmp_path):
                 check(http_port, listen_port)
 
 
-def test_a_changed_file_of_variables_gets_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(next_start.Path, "home", lambda: tmp_path)
-    monkeypatch.setenv(BACKGROUND_VARIABLE, "1")
-    assert next_start._environment_warning() == ""
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no file of variables")
+@pytest.mark.parametrize("is_service", [True, False])
+def test_a_restart_applies_the_checked_changes_in_a_services_file(tmp_path, monkeypatch, is_service):
     file = tmp_path / ".config" / "meshmoe.env"
     file.parent.mkdir()
-    file.touch()
-    os.utime(file, (0, 0))
-    assert next_start._environment_warning() == ""
-    os.utime(file, (time.time() + 60,) * 2)
-    assert "systemctl --user restart meshmoe" in next_start._environment_warning()
+    file.write_text('# mine\nMESHMOE_FLAGS="--threads 1"\nGONE=1\nSAME=$LITERAL\n')
+    environment = {
+        "MESHMOE_FLAGS": "--threads 1",
+        "GONE": "1",
+        "SAME": "as the service has read it",
+        "HOME": str(tmp_path),
+    }
+    environment[BACKGROUND_VARIABLE] = "1" if is_service else DETACHED
+    words = ["python", "meshmoe", "join", "--no-model", "--threads", "1"]
+    monkeypatch.setattr(os, "environ", dict(environment))
+    monkeypatch.setattr(sys, "orig_argv", words)
+    checked = []
+
+    async def check(launch, _):
+        checked.append(launch)
+
+    monkeypatch.setattr(next_start, "_check", check)
+    start = next_start.NextStart()
+    settings = SimpleNamespace(node="a", socket_path=tmp_path, state_dir=tmp_path, device="cpu")
+    if is_service:
+        file.write_text('MESHMOE_FLAGS="--threads 2\n')
+        with pytest.raises(ConfigError, match=r"keeps running.* lacks a closing quote"):
+            trio.run(lambda: start.check(settings, has_gpu=False))
+        words = [*words[:4], "--threads", "2", "--name", "b"]
+        environment |= {"MESHMOE_FLAGS": "--threads 2 --name b", "HF_TOKEN": "hf_x"}
+        del environment["GONE"]
+    file.write_text('MESHMOE_FLAGS="--threads 2 \\\n--name b"\nSAME=$LITERAL\nHF_TOKEN=hf_x\n')
+    trio.run(lambda: start.check(settings, has_gpu=False))
+    start.prepare()
+    assert checked == [(sys.orig_argv, os.environ)] == [(words, environment)]

@@ -90,7 +90,7 @@ def test_details_are_under_verbose(served: Served, invoke: Invoke) -> None:
 
 @pytest.mark.parametrize("flags", ["", "-v", "--json", "--experts", "--watch", "--watch --json"])
 @pytest.mark.parametrize("on_screen", [False, True])
-def test_only_json_in_a_pipe_has_the_join_token(
+def test_no_output_has_a_join_token(
     invoke: Invoke, monkeypatch: pytest.MonkeyPatch, flags: str, on_screen: bool
 ) -> None:
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: on_screen)
@@ -101,10 +101,7 @@ def test_only_json_in_a_pipe_has_the_join_token(
     result = invoke("status", *flags.split())
     assert result.exit_code == 0
     assert result.stdout
-    if "--json" in flags:
-        assert json.loads(result.stdout)["join_command"] == ("" if on_screen else status.join_command)
-    else:
-        assert "mm1-" not in result.output
+    assert "mm1-" not in result.output
 
 
 def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:

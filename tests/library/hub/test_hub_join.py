@@ -28,7 +28,7 @@ def join(hub: Hub, root: Path, name: str = REPO, *others: str) -> tuple[Running,
 
 
 def token_of(root: Path) -> str:
-    return json.loads(NodeClient(root / "s.sock").get("/mesh/status"))["join_command"].split()[-1]
+    return json.loads(NodeClient(root / "s.sock").get("/mesh/own-token"))["word"]
 
 
 def wait_for(words: str, process: Running, said: Path) -> str:
