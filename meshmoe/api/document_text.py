@@ -11,7 +11,7 @@ import trio
 from msgspec import Meta
 from starlette.requests import Request
 
-from meshmoe.api.errors import JsonResponse
+from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import while_wanted
 from meshmoe.core.errors import RequestError
@@ -43,9 +43,11 @@ async def extract_text(request: Request) -> JsonResponse:
             return JsonResponse(asdict(await trio.to_thread.run_sync(_usable_text, body.file_data, language)))
         images_max = PAGE_IMAGES_MAX if body.images else 0
         return JsonResponse(asdict(await while_wanted(request, partial(read_document, data, images_max))))
+    except UnknownEncodingError as error:
+        refusal = error_answer(RequestError(f"{body.filename} {error}", param="file_data", code="unknown_encoding"))
+        return JsonResponse({"error": refusal.error, "likely_encodings": error.likely}, status_code=400)
     except UnreadableFileError as error:
-        code = "unknown_encoding" if isinstance(error, UnknownEncodingError) else "invalid_file"
-        raise RequestError(f"{body.filename} {error}", param="file_data", code=code) from None
+        raise RequestError(f"{body.filename} {error}", param="file_data", code="invalid_file") from None
 
 
 def _usable_text(file_data: str, language: str) -> Document:

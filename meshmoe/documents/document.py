@@ -46,12 +46,14 @@ class Document:
         notes: Sentences that say what the text lacks.
         images: The pages without usable text, as data URLs.
         guessed_encoding: The encoding of a text file, if it had to be guessed.
+        likely_encodings: A few that it may have then, each with a sample of the text in it.
     """
 
     text: str
     notes: list[str] = field(default_factory=list)
     images: list[str] = field(default_factory=list)
     guessed_encoding: str = ""
+    likely_encodings: dict[str, str] = field(default_factory=dict)
 
 
 def with_notes(text: str, notes: Sequence[str], images: Sequence[str] = ()) -> Document:

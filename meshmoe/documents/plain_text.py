@@ -1,7 +1,8 @@
 """Decodes an attached text file.
 
-A byte order mark or a stated encoding decides, and so does valid UTF-8. Otherwise chardet guesses. No detector is
-always right, so its guess counts only if the user's own code page gives the same text. Otherwise the user is asked.
+A byte order mark or a stated encoding decides, and so does valid UTF-8. Otherwise chardet chooses among the code
+pages that give a plausible text. No detector is always right, so its guess counts only if one of the user's own code
+pages gives the same text. Otherwise the user is asked.
 
 Encodings have the names that they have in browsers: https://encoding.spec.whatwg.org/#names-and-labels
 """
@@ -13,6 +14,7 @@ __lazy_modules__ = ["chardet", "chardet.registry", "webencodings"]
 import codecs
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 
 import chardet
@@ -20,27 +22,14 @@ import webencodings
 from chardet.registry import lookup_encoding
 
 from meshmoe.core.files import with_newlines
-from meshmoe.core.system import system
+from meshmoe.documents.code_pages import CODE_PAGES, code_pages_of, is_implausible
 from meshmoe.documents.document import Document, UnreadableFileError, with_notes
 
-_LANGUAGES = {
-    "windows-1250": "bs cs hr hu pl ro sk sl sq sr-latn",
-    "windows-1251": "ba be bg kk ky mk mn ru sr tg tt uk",
-    "windows-1252": "",
-    "windows-1253": "el",
-    "windows-1254": "az tr",
-    "windows-1255": "he",
-    "windows-1256": "ar fa ur",
-    "windows-1257": "et lt lv",
-    "windows-1258": "vi",
-    "windows-874": "th",
-    "shift_jis": "ja",
-    "euc-kr": "ko",
-    "gb18030": "zh",
-    "big5": "zh-hant zh-hk zh-mo zh-tw",
-}
-"""The code pages in which Windows saves text, and their languages. All other languages have Windows-1252."""
-
+_SAMPLE_BYTES = 200_000
+"""As much as chardet reads. A long ASCII start is skipped."""
+_DISTINCT_BYTES_MIN = 5
+"""With fewer kinds of bytes outside ASCII, as in ``50 µg``, a guess does not outweigh the code page of Windows."""
+_SHOWN_BYTES = 40
 _DOUBLE_BYTE = ("shift_jis", "euc-kr", "gb18030", "big5")
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _NOT_ASCII = re.compile(rb"[\x80-\xff]+")
@@ -51,11 +40,15 @@ _EURO_SIGNS = {"gb18030": b"\x80", "big5hkscs": b"\xa3\xe1"}
 
 
 class UnknownEncodingError(UnreadableFileError):
-    """A file's encoding is in doubt. The caller adds how to state one, with the ``candidates`` as examples."""
+    """A file's encoding is in doubt. The caller adds how to state one, with the ``candidates`` as examples.
 
-    def __init__(self, doubt: str, *candidates: str) -> None:
+    ``likely`` is for the top of a menu; see `Document`.
+    """
+
+    def __init__(self, doubt: str, *candidates: str, likely: dict[str, str] | None = None) -> None:
         super().__init__(f"{doubt}: save it as UTF-8, or state its encoding")
         self.candidates = candidates
+        self.likely = likely or dict.fromkeys(candidates, "")
 
 
 def read_text(data: bytes, encoding: str = "", language: str = "") -> Document:
@@ -82,7 +75,7 @@ def read_text(data: bytes, encoding: str = "", language: str = "") -> Document:
         return document if has_mark or unicode == "utf-8" else _guessed(document.text, re.sub("-(?=.e$)", "", unicode))
     if b"\0" in data:
         raise _not_text(data.partition(b"\0")[0].count(b"\n") + 1)
-    return _read_legacy(data, _own_code_page(language), has_mark=has_mark)
+    return _read_legacy(data, code_pages_of(language), has_mark=has_mark)
 
 
 def _read_as(data: bytes, codec: str, name: str) -> Document:
@@ -92,38 +85,72 @@ def _read_as(data: bytes, codec: str, name: str) -> Document:
     line = _first_bad_line(data, codec)
     if codec == "utf-8-sig" or (codec == "utf-8" and _is_partly_utf8(data)):
         return with_notes(_checked(data.decode(codec, "replace")), [f"Line {line} is the first that is not all UTF-8."])
-    raise UnknownEncodingError(f"is not in {name} in line {line}", _guess(data) or "utf-8")
+    raise UnknownEncodingError(f"is not in {name} in line {line}", *_guesses(data, "windows-1252")[:1] or ["utf-8"])
 
 
-def _read_legacy(data: bytes, own: str, *, has_mark: bool) -> Document:
-    """Decode a file that is not valid UTF-8. ``own`` is the user's code page."""
-    guess = _guess(data)
-    text = _decoded(data, _codec(guess)) if guess else None
+def _read_legacy(data: bytes, own_pages: Sequence[str], *, has_mark: bool) -> Document:
+    """Decode a file that is not valid UTF-8. ``own_pages`` are the user's code pages, that of Windows first."""
+    own = own_pages[0]
     if has_mark or _is_partly_utf8(data, is_double_byte=own in _DOUBLE_BYTE):
         raise UnknownEncodingError(f"is only partly UTF-8, which line {_first_bad_line(data, 'utf-8')} is not", "utf-8")
+    guesses = _guesses(data, own)
+    likely = _examples(data, [*(page for page in own_pages if page in guesses), *guesses[:1]])
+    text = _decoded(data, _codec(guesses[0])) if guesses else None
     if text is None:
-        raise UnknownEncodingError(f"is not UTF-8 in line {_first_bad_line(data, 'utf-8')}", own)
+        raise UnknownEncodingError(f"is not UTF-8 in line {_first_bad_line(data, 'utf-8')}", own, likely=likely)
+    same = next((page for page in own_pages if _decoded(data, _codec(page)) == text), None)
     own_text = _decoded(data, _codec(own))
-    if own_text == text:
-        return _guessed(with_newlines(text), own)
-    if own_text is None:
-        raise UnknownEncodingError(f"is not UTF-8, and may be in {guess}", guess)
+    words = _words_of(_sample_of(data))
+    is_own_plausible = own_text is not None and _is_plausible(words, own)
+    has_evidence = same == own or not is_own_plausible or len(set(words) - set(range(0x80))) >= _DISTINCT_BYTES_MIN
+    if same is not None and has_evidence and _is_plausible(words, same):
+        return replace(_guessed(with_newlines(text), same), likely_encodings=likely)
+    guess = guesses[0]
+    if own_text is None or own_text == text:
+        raise UnknownEncodingError(f"is not UTF-8, and may be in {guess}", guess, likely=likely)
     lines = enumerate(zip(text.split("\n"), own_text.split("\n"), strict=True), 1)
     line = next(number for number, (guessed, other) in lines if guessed != other)
-    raise UnknownEncodingError(f"may be in {guess} or in {own}, which differ in line {line}", guess, own)
+    doubt = f"may be in {guess} or in {own}, which differ in line {line}"
+    raise UnknownEncodingError(doubt, guess, own, likely=likely)
 
 
 def _guessed(text: str, encoding: str) -> Document:
     return replace(with_notes(text, [f"The encoding was guessed to be {encoding}."]), guessed_encoding=encoding)
 
 
-def _guess(data: bytes) -> str:
-    """Return the likeliest code page, or an empty string. chardet reads 200 kB, so a long ASCII start is skipped."""
+def _guesses(data: bytes, own: str) -> list[str]:
+    """List the code pages that a file may have, the likeliest first. The user's ``own`` is always considered."""
+    sample = _sample_of(data)
+    words = _words_of(sample)
+    names = {_codec(name): name for name in CODE_PAGES if name == own or _is_plausible(words, name)}
+    found = chardet.detect_all(sample, ignore_threshold=True, include_encodings=names, compat_names=False)
+    ranked = (codecs.lookup(one["encoding"]).name for one in found if one["encoding"])
+    return [names[codec] for codec in ranked if codec in names]
+
+
+def _sample_of(data: bytes) -> bytes:
     first = _NOT_ASCII.search(data)
-    sample = data[max(0, first.start() - 1000) :] if first else data
-    names = {_codec(name): name for name in _LANGUAGES}
-    found = chardet.detect(sample, include_encodings=names, compat_names=False)["encoding"]
-    return names.get(codecs.lookup(found).name, "") if found else ""
+    start = max(0, first.start() - 1000) if first else 0
+    return data[start : start + _SAMPLE_BYTES]
+
+
+def _words_of(sample: bytes) -> bytes:
+    """Return the words that are not ASCII, each once."""
+    return b" ".join(word for word in dict.fromkeys(re.split(rb"[\s;,]", sample)) if not word.isascii())
+
+
+def _is_plausible(words: bytes, encoding: str) -> bool:
+    return not is_implausible(words.decode(_codec(encoding), "ignore"))
+
+
+def _examples(data: bytes, encodings: Sequence[str]) -> dict[str, str]:
+    """Show the first line that is not ASCII in each of some encodings, the implausible readings last."""
+    first = _NOT_ASCII.search(data)
+    at = first.start() if first else 0
+    start = max(data.rfind(b"\n", 0, at) + 1, data.rfind(b"\r", 0, at) + 1, at - _SHOWN_BYTES // 2)
+    line = re.split(rb"[\r\n]", data[start : start + _SHOWN_BYTES])[0]
+    samples = {name: line.decode(_codec(name), "ignore") for name in encodings}
+    return dict(sorted(samples.items(), key=lambda item: is_implausible(item[1])))
 
 
 def _is_partly_utf8(data: bytes, *, is_double_byte: bool = False) -> bool:
@@ -138,15 +165,6 @@ def _is_partly_utf8(data: bytes, *, is_double_byte: bool = False) -> bool:
         return True
     sequences = {found[0] for found in _NOT_ASCII.finditer(data)}
     return any(_decoded(one, "utf-8") and (max(one) >= 0xE0 or not is_double_byte) for one in sequences)
-
-
-def _own_code_page(language: str) -> str:
-    """Return the code page in which Windows saves text in a language, or else in this process's locale."""
-    if not language:
-        language = system.language()
-    subtags = re.split(r"[^a-z]", language.lower())
-    code_pages = {tag: name for name, tags in _LANGUAGES.items() for tag in tags.split()}
-    return code_pages.get("-".join(subtags[:2])) or code_pages.get(subtags[0], "windows-1252")
 
 
 def _codec(label: str) -> str:

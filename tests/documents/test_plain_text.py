@@ -41,6 +41,17 @@ CELLS = [
 """The language of a table's author, the encoding in which Excel saves it, and the values of its cells."""
 
 
+OTHER_ENCODINGS = {
+    "cp1252": ["mac_roman", "cp850", "iso8859-15"],
+    "cp1250": ["iso8859-2", "cp852", "mac_latin2"],
+    "cp1251": ["cp866", "koi8-r", "mac_cyrillic"],
+    "cp1253": ["cp737", "mac_greek", "iso8859-7"],
+    "cp1254": ["cp857", "mac_turkish"],
+    "cp932": ["euc_jp"],
+}
+"""What Excel's formats for Mac and MS-DOS, and programs for Unix, write instead."""
+
+
 def tables():
     chance = random.Random(1)
     for language, encoding, values in CELLS:
@@ -56,15 +67,24 @@ def outcome(text, encoding, language):
         document = read_text(text.replace("\n", "\r\n").encode(encoding), language=language)
     except UnknownEncodingError:
         return "asked"
-    assert bool(document.guessed_encoding) == (not text.isascii())
+    if not (document.guessed_encoding or text.isascii()):
+        return "valid as UTF-8"
     return "right" if document.text.startswith(text) else "misread"
 
 
 @pytest.mark.slow
 def test_tables_are_read_in_their_authors_locale_and_seldom_misread_in_another():
     own = Counter(outcome(text, encoding, language) for language, encoding, text in tables())
-    assert (own["misread"], own.total()) == (0, 234)
-    assert own["right"] >= 230
+    added = Counter(
+        outcome(text.encode(other, "replace").decode(other), other, language)
+        for language, encoding, text in tables()
+        for other in OTHER_ENCODINGS.get(encoding, ())
+    )
+    print(f"in the code page of Windows: {own}; in others: {added}")  # noqa: T201
+    assert (own["misread"], own.total(), added["misread"], added.total()) == (0, 234, 0, 540)
+    assert (own["valid as UTF-8"], added["valid as UTF-8"]) == (0, 1)  # three rows in Czech, from a Mac
+    assert own["right"] >= 0.95 * own.total()
+    assert (own + added)["right"] >= 0.9 * (own + added).total()
     languages = {encoding: language for language, encoding, _ in CELLS}
     other = Counter(
         outcome(text, encoding, language)
@@ -72,7 +92,29 @@ def test_tables_are_read_in_their_authors_locale_and_seldom_misread_in_another()
         for code_page, language in languages.items()
         if code_page != encoding
     )
+    print(f"in another locale: {other}")  # noqa: T201
     assert other["misread"] <= 4
+
+
+@pytest.mark.parametrize("encoding", ["mac_roman", "cp850"])
+def test_excels_csv_for_mac_and_ms_dos_is_read(encoding):
+    people = ["José Muñoz,Madrid", "Inés Peña,Sevilla", "Begoña Pérez,Logroño", "Andrés Gil,Toledo"]
+    assert outcome("".join(f"{people[row % 4]},{row}\n" for row in range(40)), encoding, "en") == "right"
+
+
+@pytest.mark.parametrize(
+    "cell", ["north–south", "Ø40", "5 µA", "m³/h", "a×b", "Acme®Bolt", "„Köln“", "¡Hola!", "GROßE"]
+)
+def test_an_unusual_spelling_is_not_taken_for_another_code_page(cell):
+    assert outcome(f"1;{cell};20\n" * 30, "cp1252", "en") != "misread"
+
+
+@pytest.mark.parametrize(
+    ("language", "encoding"), [("pl", "cp1250"), ("ru", "cp1251"), ("el", "cp1253"), ("tr", "cp1254")]
+)
+@pytest.mark.parametrize("cell", ["21°C", "50 µg", "±1", "5 €", "§ 3"])
+def test_a_lone_sign_is_not_taken_for_another_code_page(language, encoding, cell):
+    assert outcome(f"1;{cell};20\n" * 30, encoding, language) != "misread"
 
 
 @pytest.mark.parametrize("cell", ["21°C", "50 µg"])
