@@ -227,11 +227,15 @@ def test_a_guessed_encoding_can_be_changed_and_a_doubtful_one_is_asked_for(opene
         menu = page.get_by_label("Encoding of a.csv")
         attach(page, "a.csv", table.encode("cp1251"))
         expect(page.get_by_text("a.csv: The encoding was guessed to be windows-1251")).to_be_visible()
+        page.reload()
+        expect(menu).to_have_value("windows-1251")
         menu.select_option("koi8-r")
         expect(page.get_by_text("was guessed")).to_have_count(0)
         assert sent_file(page) == table.encode("cp1251").decode("koi8-r")
 
         attach(page, "a.csv", "Müller;Köln;21°C".encode("cp1252"))
+        expect(menu).to_have_value("")
+        page.reload()
         expect(page.locator("#shown")).to_contain_text("or in windows-1251, which differ in line 1.")
         expect(menu).to_contain_text("Western European (windows-1252): Müller;Köln;21°C")
         send(page, "Why?")
@@ -241,6 +245,55 @@ def test_a_guessed_encoding_can_be_changed_and_a_doubtful_one_is_asked_for(opene
         menu.select_option("windows-1252")
         assert sent_file(page) == "Müller;Köln;21°C"
         assert "400" in opened.problems.pop()
+
+
+@pytest.mark.slow
+def test_the_menu_of_encodings_begins_with_the_likely_ones_and_keeps_the_focus(opened, tmp_path):
+    table = "Oslo;21°C\nRome;30°C\nRiga;18°C"
+    with chat_of("Yes.", path=tmp_path) as served:
+        page = opened(url_of(served), locale="en-US")
+        attach(page, "a.csv", table.encode("cp1252"))
+        menu = page.get_by_label("Encoding of a.csv")
+        first = menu.locator("optgroup[label=Likely] option").first
+        expect(first).to_have_text("Western European (windows-1252): Oslo;21°C")
+        menu.focus()
+        for key in ("ArrowDown", "ArrowDown", "Home"):
+            with page.expect_response("**/files"):
+                page.keyboard.press(key)
+            expect(page.get_by_text("Reading a.csv")).to_have_count(0)
+            expect(menu).to_be_focused()
+        assert sent_file(page) == table
+    opened.problems[:] = [text for text in opened.problems if "status of 400" not in text]
+
+
+@pytest.mark.slow
+def test_an_action_that_fails_on_a_broken_connection_says_so_until_the_next_one(opened, tmp_path):
+    def break_actions(route):
+        is_action = route.request.method != "GET" or "/export" in route.request.url
+        return route.abort() if is_action and "draft" not in (route.request.post_data or "") else route.fallback()
+
+    def outlasts_polls(selector, words):
+        expect(page.locator(selector)).to_contain_text(words)
+        for _ in range(2):
+            with page.expect_response("**/mesh/chats?*"):
+                pass
+        assert words in page.locator(selector).inner_text()
+
+    with chat_of("Yes.", path=tmp_path) as served:
+        page = opened(url_of(served))
+        answered(page, "Hello")
+        page.route("**/mesh/chats/**", break_actions)
+        page.on("dialog", lambda question: question.accept())
+        choose(page, 0, "Export JSON")
+        expect(page.locator("#chats-problem")).to_contain_text("Exporting “Hello” has failed")
+        choose(page, 0, "Rename")
+        page.get_by_label("Title").press("Enter")
+        expect(page.locator("#chats-problem")).to_contain_text("Renaming “Hello” has failed")
+        choose(page, 0, "Delete")
+        outlasts_polls("#chats-problem", "Deleting “Hello” has failed")
+        send(page, "Again")
+        outlasts_polls("#notice", "Sending your message has failed")
+        expect(page.locator("#prompt")).to_have_value("Again")
 
 
 @pytest.mark.slow

@@ -95,11 +95,17 @@ def test_what_the_browser_holds_is_of_no_use_once_the_node_has_stopped(opened, t
         expect(bookmark.locator("#chats a")).to_have_text(["confidential question"])
 
 
-def test_a_guest_keeps_its_chats_when_the_node_begins_to_ask_for_a_key(opened, tmp_path):
+def test_a_guest_decides_whether_its_chats_pass_to_the_nodes_shared_key(opened, tmp_path):
     with node(tmp_path, api_key=None) as served:
         page = opened(url_of(served))
         answered(page, "Early")
     with node(tmp_path, served.addresses.http):
+        page.once("dialog", lambda question: question.dismiss())
+        sign_in(page)
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+        expect(page.locator("#chats a")).to_have_count(0)
+    with node(tmp_path, served.addresses.http):
+        page.once("dialog", lambda question: question.accept())
         sign_in(page)
         expect(page.locator("#key-form")).to_be_hidden()
         page.reload()
@@ -145,6 +151,10 @@ def test_the_chats_and_the_key_of_the_earlier_release_are_taken_over_whole(opene
         page.evaluate("kept => localStorage.setItem('meshmoe-settings', kept)", json.dumps({"system": "Be kind."}))
         page.evaluate("kept => sessionStorage.setItem('meshmoe-chat', kept)", json.dumps([exchanges[1]]))
         page.goto(f"{url_of(served)}#chat/a")
+        expect(page.locator("#import-offer")).to_contain_text("everybody who has its API key would see them")
+        with served.client() as client:
+            assert client.get("/mesh/chats").json()["chats"] == []
+        page.get_by_role("button", name="Move them there").click()
         expect(page.locator("#chats a")).to_have_text(["Once", "Renamed", "Old"])
         expect(page.locator(".answer")).to_have_text(["So.", "upon", ""])
         expect(page.locator(".after")).to_have_text(["", "stopped", "start laptop"])
@@ -212,6 +222,29 @@ def titles_of(served, key):
     return [chat["title"] for chat in listed.json()["chats"]] if listed.is_success else listed.status_code
 
 
+TYPING = """(field, text) => {
+  field.value = text;
+  field.dispatchEvent(new Event("input"));
+}"""
+
+
+def test_a_persons_chats_leave_the_screen_with_their_key(opened, tmp_path):
+    with office(tmp_path) as (served, admin, anna, _):
+        page = opened(url_of(served))
+        sign_in(page, anna)
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+        page.locator("#prompt").fill("Anna's secret")
+        expect(page.locator("#chats a")).to_have_count(1)
+        replaced = admin.put("/mesh/keys/anna").json()["key"]
+        expect(page.locator("#chats a")).to_have_count(0)
+        expect(page.locator("#prompt")).to_be_hidden()
+        expect(page.locator("#messages")).to_be_hidden()
+        sign_in(page, replaced)
+        expect(page.locator("#chats a")).to_have_count(1)
+        expect(page.locator("#prompt")).to_be_visible()
+        expect(page.locator("#prompt")).to_have_value("Anna's secret")
+
+
 def test_a_draft_does_not_pass_to_the_next_person(opened, tmp_path):
     with office(tmp_path) as (served, admin, anna, ben):
         page = opened(url_of(served))
@@ -221,7 +254,7 @@ def test_a_draft_does_not_pass_to_the_next_person(opened, tmp_path):
         expect(other.get_by_role("button", name="Sign out")).to_be_visible()
         admin.delete("/mesh/keys/anna").raise_for_status()
         for tab in (page, other):
-            tab.locator("#prompt").fill("Anna's secret")
+            tab.locator("#prompt").evaluate(TYPING, "Anna's secret")  # the form may have left the screen already
             expect(tab.locator("#notice")).to_contain_text("not saved yet")
         sign_in(page, ben)
         for tab in (page, other):

@@ -34,6 +34,10 @@ SHOWN = """async (texts) => {
 }"""
 
 VERBATIM = [
+    r"Match \[a-z\] here",
+    r"\[a-z\]",
+    r"Use ^\$\d+$ for prices",
+    r"Either \(\d+\) or \$\d+\.\d\d",
     "$5+$.99, or cost=$5,tax=$.50",
     "2*3*4 = 24",
     "2**10 = 1024, 3**2 = 9",
@@ -302,3 +306,21 @@ def test_an_answer_can_be_shown_as_plain_text_and_a_formula_is_copied_as_its_sou
     assert page.locator(".plain").inner_text() == answer
     page.get_by_role("button", name="Formatted").click()
     expect(page.locator(".answer strong")).to_be_visible()
+
+
+@pytest.mark.slow
+def test_a_selection_is_copied_as_it_is_shown_and_a_buttons_label_returns(url, opened):
+    answer = "So $x$ and $y$ differ.\n\n1. one\n2. two $z$\n\nThen:\n\n```bash\nls -l\n```"
+    page = opened(url, permissions=["clipboard-read", "clipboard-write"])
+    store_chat(page, [{"text": "Why?", "answer": answer}])
+    page.locator(".answer").evaluate("part => getSelection().selectAllChildren(part)")
+    page.keyboard.press("Control+c")
+    lines = page.evaluate("navigator.clipboard.readText()").splitlines()
+    assert list(filter(None, lines)) == ["So $x$ and $y$ differ.", "1. one", "2. two $z$", "Then:", "ls -l"]
+    expect(page.locator(".answer li").first).to_have_text("one")
+
+    copy = page.locator(".code button")
+    for _ in range(2):
+        copy.click()
+        expect(copy).to_have_text("Copied")
+    expect(copy).to_have_text("Copy")

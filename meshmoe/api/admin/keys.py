@@ -34,9 +34,11 @@ async def keys(request: Request) -> JsonResponse:
         body = decode_json(await request.body(), NewKeyBody)
         created = await keeper.new_key(body.name, is_admin=body.admin)
         return JsonResponse(replace(created, earlier_chats=await _chats_of(request, table.former_people(body.name))))
+    await _open_chats(request)
     last_keys = {table.person_of(record): record for record in table.records if not record.is_erased}
     chats = {record.id: await _chats_of(request, [person]) for person, record in last_keys.items()}
-    return JsonResponse({"keys": [replace(key_status(one), chats=chats.get(one.id, {})) for one in table.records]})
+    listed = [replace(key_status(one), chats=chats.get(one.id, {})) for one in table.records]
+    return JsonResponse({"keys": listed, "chats_without_key": request.app.state.people.count_guest_chats()})
 
 
 async def one_key(request: Request) -> JsonResponse:
@@ -54,12 +56,13 @@ async def one_key(request: Request) -> JsonResponse:
 async def revoked_chats(request: Request) -> JsonResponse:
     """Answer ``POST`` and ``DELETE /mesh/keys/{name}/chats``: pass on, or erase, what a name's revoked keys have.
 
-    For the name ``anonymous``, it erases this node's chats that belong to no key. The answer may have a ``warning``.
+    The name ``anonymous`` means this node's chats that belong to no key, which pass to the owner. The answer may have
+    a ``warning``.
     """
     name = request.path_params["name"]
     people = request.app.state.people
-    if request.method == "DELETE" and name == ANONYMOUS.name:
-        warning = await people.erase_guests()
+    if name == ANONYMOUS.name:
+        warning = await (people.inherit_guests() if request.method == "POST" else people.erase_guests())
     else:
         keeper = _keeper(request)
         await (keeper.inherit(name) if request.method == "POST" else keeper.erase(name))
@@ -75,10 +78,14 @@ async def state_directory(request: Request) -> Response:
 
 async def _chats_of(request: Request, people: Iterable[str]) -> dict[str, int]:
     """Count the chats of some people on each node."""
-    with suppress(RequestError):  # a damaged file must not keep anybody from managing keys
-        await request.app.state.chats.open()
+    await _open_chats(request)
     node: Node = request.app.state.service
     return node.usage.chats_of(people)
+
+
+async def _open_chats(request: Request) -> None:
+    with suppress(RequestError):  # a damaged file must not keep anybody from managing keys
+        await request.app.state.chats.open()
 
 
 def _keeper(request: Request) -> AdmissionDriver:

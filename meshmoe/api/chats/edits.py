@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from meshmoe.api.chats.records import (
     Attachment,
+    EncodingChoice,
     FileContent,
     Mode,
     Name,
@@ -124,18 +125,28 @@ def _use_draft(chat: StoredChat, added_bytes: int) -> None:
 
 
 class NewFile(FileContent):
-    """The body of ``POST /mesh/chats/ID/files``."""
+    """The body of ``POST /mesh/chats/ID/files``. It ``replaces`` the draft's file with that id, unless that is 0."""
 
     name: Name = "image"
     notes: list[Name] = msgspec.field(default_factory=list)
+    encoding: EncodingChoice | None = None
+    replaces: int = 0
 
 
 def attach(chat: StoredChat, file: NewFile) -> Attachment:
     """Add a file to the draft."""
-    _use_draft(chat, len(file.text or "") + sum(map(len, file.images)))
-    attachment = Attachment(chat.head.advance(), file.name, file.text is not None, len(file.images), file.notes)
-    chat.account.put("files", chat.id, attachment.id, FileContent(file.text, file.images))
-    chat.head.draft.files.append(attachment)
+    _use_draft(chat, len(file.text or "") + sum(map(len, file.images)) + len(file.source))
+    has_text = file.text is not None
+    attachment = Attachment(chat.head.advance(), file.name, has_text, len(file.images), file.notes, file.encoding)
+    chat.account.put("files", chat.id, attachment.id, FileContent(file.text, file.images, file.source))
+    draft = chat.head.draft
+    if not file.replaces:
+        draft.files.append(attachment)
+    elif any(one.id == file.replaces for one in draft.files):
+        draft.files = [attachment if one.id == file.replaces else one for one in draft.files]
+        chat.account.remove("files", chat.id, file.replaces)
+    else:
+        raise RequestError("another tab has sent or removed this file", code="chat_changed", http_status=409)
     chat.save()
     return attachment
 
@@ -222,6 +233,9 @@ def _sent_turn(chat: StoredChat, question: Question) -> Turn:
     if len(files) < len(question.files):
         what = "another tab has sent or removed a file of this message: check it, and send it again"
         raise RequestError(what, code="chat_changed", http_status=409)
+    for file in files:
+        if file.encoding is not None and file.encoding.question:
+            raise RequestError(f"choose the encoding of {file.name}, or remove it", code="unknown_encoding")
     draft = chat.head.draft
     if draft.text == question.text:
         draft.text = ""

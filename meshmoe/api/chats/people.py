@@ -54,6 +54,20 @@ class People:
         """Delete the chats of browsers without a key, and those of another mesh's keys. Returns any warning."""
         for account in await self._chats.accounts():
             is_unknown = self._keys.has_mesh and account != OWNER.id and self._keys.table.get(account) is None
-            if is_unknown or "guest-" in account:  # see `meshmoe.api.http.owner`
+            if is_unknown or _is_guest(account):
                 await self._chats.erase(account)
         return await self._chats.tidy()
+
+    def count_guest_chats(self) -> int:
+        """Count the chats of browsers without a key, once the file is open."""
+        return sum(count for account, count in self._chats.counts.items() if _is_guest(account))
+
+    async def inherit_guests(self) -> str:
+        """Give the owner the chats of browsers without a key, whose storage may be lost. Returns any warning."""
+        for account in filter(_is_guest, await self._chats.accounts()):
+            await self._chats.adopt(OWNER.id, account)
+        return await self._chats.tidy()
+
+
+def _is_guest(account: str) -> bool:
+    return "guest-" in account  # see `meshmoe.api.http.owner`

@@ -23,10 +23,30 @@ _TITLE_CHARS = 60
 
 
 class FileContent(msgspec.Struct):
-    """What a model gets of an attached file: its ``text``, and ``images`` as data URLs. An image has no text."""
+    """What a model gets of an attached file: its ``text``, and ``images`` as data URLs. An image has no text.
+
+    A text file with an `EncodingChoice` also has its ``source`` in base64, so that it can be read in another encoding.
+    """
 
     text: str | None = None
     images: list[Annotated[str, Meta(pattern="^data:")]] = []
+    source: str = ""
+
+
+class EncodingChoice(msgspec.Struct):
+    """The menu of a text file whose encoding is not certain.
+
+    Attributes:
+        menu: Identifies the menu, which stays while the attachment is replaced.
+        chosen: The encoding that was guessed or chosen, if any.
+        likely: The encodings at the top of the menu, each with a sample of the text.
+        question: Why the file has no text until the user chooses another encoding; empty if it has one.
+    """
+
+    menu: Name
+    chosen: Name = ""
+    likely: Annotated[dict[Name, Name], Meta(max_length=16)] = {}
+    question: Annotated[str, Meta(max_length=4096)] = ""
 
 
 class Attachment(msgspec.Struct):
@@ -37,6 +57,7 @@ class Attachment(msgspec.Struct):
     has_text: bool = False
     image_count: int = 0
     notes: list[str] = []
+    encoding: EncodingChoice | None = None
 
 
 class Part(msgspec.Struct):

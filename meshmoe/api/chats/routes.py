@@ -2,6 +2,7 @@
 
 - ``GET /mesh/chats?stamp=``: the ``stamp`` of the list, and unless that is the given one, its ``chats``. A tab
   repeats the response's ``person`` in the header ``meshmoe-person``, so that it saves no draft for the next user.
+  ``is_shared`` says that all who have the node's own API key see these chats.
 - ``GET /mesh/chats/ID?revision=&answer_chars=&reasoning_chars=``: `ChatNews`. A tab chooses the id of a new chat.
 - ``PATCH``, ``PUT`` and ``DELETE /mesh/chats/ID``: change, import and delete a chat. A deletion may have a
   ``warning``.
@@ -94,7 +95,8 @@ async def _list(request: Request) -> Response:
         return {"stamp": stamp, "chats": [{"id": chat_id, "title": title} for chat_id, title in account.titles()]}
 
     listed = await _keeper(request).read_account(_expected_account(request), read)
-    return _json({**listed, "person": _person(request)})
+    is_shared = account_of(request) == OWNER.id and request.app.state.api_key is not None
+    return _json({**listed, "person": _person(request), "is_shared": is_shared})
 
 
 async def _chat(request: Request) -> Response:

@@ -249,10 +249,14 @@ class _SignOutBody(msgspec.Struct):
 
 
 class _ExchangeBody(msgspec.Struct):
-    """``proof`` is what the browser has sent as a guest, whose chats then pass to the API key."""
+    """``proof`` is what the browser has sent as a guest, whose chats then pass to the API key.
+
+    All who have the node's own key share their chats, so that one gets them only with ``shares_chats``.
+    """
 
     can_sign: bool = True
     proof: str | None = None
+    shares_chats: bool = False
 
 
 async def new_link(request: Request) -> JsonResponse:
@@ -299,6 +303,11 @@ async def exchange_key(request: Request) -> JsonResponse:
     other, bearer = keys_in(request.headers)
     if caller.id == OWNER.id or other:  # then the bearer may be any text
         raise RequestError("send an API key, as `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
+    unshared = 0
     if guest := owner.guest_with(body.proof or "", port):
-        await request.app.state.chats.adopt(account_of(request), guest)
-    return JsonResponse({"session": owner.open_session(bearer)})
+        chats = request.app.state.chats
+        if body.shares_chats or account_of(request) != OWNER.id:
+            await chats.adopt(account_of(request), guest)
+        else:
+            unshared = chats.counts.get(guest, 0)
+    return JsonResponse({"session": owner.open_session(bearer), "unshared_chats": unshared})

@@ -5,6 +5,7 @@ const SESSION = "meshmoe-session";
 const PLAIN_KEY = "meshmoe-guest"; // only where there is no Web Crypto, and so never on loopback
 const EARLIER_OWNERS_KEY = "meshmoe-owner";
 const EARLIER_API_KEY = "meshmoe-key";
+const SHARING_QUESTION = "Bring this browser’s earlier chats along? Everybody who has this key will see them.";
 
 const canSign = Boolean(crypto.subtle);
 const signOuts = new BroadcastChannel("meshmoe-sign-out");
@@ -107,7 +108,10 @@ export async function redeemSecret() {
 export function signIn(apiKey) {
   return change(async () => {
     if (!/^[ -~]+$/.test(apiKey)) throw Object.assign(new Error("a header cannot hold this key"), { status: 401 });
-    setSession((await exchange("mesh/session/key", { proof: await proof() }, apiKey)).session);
+    const body = { proof: await proof() };
+    let answer = await exchange("mesh/session/key", body, apiKey);
+    if (answer.unshared_chats && confirm(SHARING_QUESTION)) answer = await exchange("mesh/session/key", { ...body, shares_chats: true }, apiKey);
+    setSession(answer.session);
   });
 }
 

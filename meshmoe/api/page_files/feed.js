@@ -11,7 +11,7 @@ export function belongTo(named) {
   person = named;
 }
 
-/** Fetch a path from the node. On failure, throws an Error with the node's message, its `status` and its `code`. */
+/** Fetch a path from the node. On failure, throws an Error with the node's message, `status`, `code` and whole `body`. */
 export async function ask(path, options = {}) {
   const storesChats = path.startsWith("mesh/chats") && Boolean(options.method);
   if (storesChats && !await session()) await renew(null, true);
@@ -25,7 +25,7 @@ export async function ask(path, options = {}) {
     const code = body?.error?.code;
     if (code === "person_changed") startOver();
     if (response.status === 401 && await renew(bearer, storesChats && code === "browser_key_needed")) continue;
-    throw Object.assign(new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`), { status: response.status, code });
+    throw Object.assign(new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`), { status: response.status, code, body });
   }
 }
 

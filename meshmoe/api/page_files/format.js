@@ -72,9 +72,12 @@ export function onEnter(field, act) {
   });
 }
 
+const confirmations = new WeakMap(); // for each button that has copied, its own `label` and the `timer` that brings it back
+
 /** Copy `text` and confirm it on `pressed`. Over plain HTTP from another machine, only the legacy clipboard API works. */
 export async function copyText(text, pressed) {
-  const before = pressed.textContent;
+  const confirmation = confirmations.get(pressed) ?? { label: pressed.textContent };
+  confirmations.set(pressed, confirmation);
   try {
     if (navigator.clipboard) await navigator.clipboard.writeText(text);
     else {
@@ -90,7 +93,8 @@ export async function copyText(text, pressed) {
   } catch {
     pressed.textContent = "Not allowed";
   }
-  setTimeout(() => { pressed.textContent = before; }, 1500);
+  clearTimeout(confirmation.timer);
+  confirmation.timer = setTimeout(() => { pressed.textContent = confirmation.label; }, 1500);
 }
 
 /** Return the color of the node at this index in the status. */

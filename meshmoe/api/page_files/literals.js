@@ -1,6 +1,6 @@
 // Applies the rule of words.js to the signs that begin a line, and to backticks, backslashes and HTML: options for marked.
 
-import { isInWord, textOf } from "./words.js";
+import { isInPattern, isInWord, textOf } from "./words.js";
 
 /** A bullet stands before words. Before only figures or signs it is an operator, or the first field of a crontab. */
 export const isBullet = (line) => /[\p{L}\p{So}`]|\*\*\d/u.test(line) && !/^ *\*(?:\s+[\d*/,-]+){4}(?:\s|$)/.test(line);
@@ -37,7 +37,7 @@ function backslash(source, earlier) {
   if (!/^\\[!-/:-@[-`{-~]/.test(source)) return undefined;
   const before = textOf(earlier);
   const endsListNumber = source[1] === "." && /(?:^|\n)\d+$/.test(before);
-  const isEscape = ESCAPED_MARK.test(source) && !PATH_OR_PATTERN.test(before);
+  const isEscape = ESCAPED_MARK.test(source) && !PATH_OR_PATTERN.test(before) && !isInPattern(before, source);
   return endsListNumber || isEscape ? undefined : text(source.slice(0, 2));
 }
 

@@ -28,8 +28,9 @@ const openLink = () => redeemSecret().catch((error) => { linkProblem = isUnreach
 resumeAccess();
 openLink();
 
-const chats = new History(find("chats"), find("chats-problem"), find("sign-out"), (id) => {
-  if (id === chat.open.id) chat.open.sync();
+const chats = new History(find("chats"), find("chats-problem"), find("sign-out"), find("import-offer"), {
+  deleted: (id) => id === chat.open.id && chat.open.sync(),
+  locked: (isLocked) => chat.setLocked(isLocked),
 });
 const chat = new Chat(document, showConversation);
 const catalog = new Catalog((hasMeshChanged) => {
@@ -90,6 +91,7 @@ function showFailure(error) {
   failure = error;
   models.lose(error);
   find("key-form").hidden = error.status !== 401 || error.code === "owner_only";
+  if (error.status === 401) chats.refresh();
   showState();
   showView();
 }

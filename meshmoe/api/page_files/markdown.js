@@ -123,7 +123,10 @@ function markerOf({ raw }) {
 /** An item keeps its marker, where a browser would count on, drop leading zeros, or show a bullet. */
 function listItem(item, depth) {
   const made = element("li", { className: item.task && "task", children: blocks(contentOf(item), depth) });
-  if (markerOf(item)) made.style.listStyleType = `"${markerOf(item)} "`;
+  if (markerOf(item)) {
+    made.dataset.marker = markerOf(item);
+    made.style.listStyleType = `"${markerOf(item)} "`;
+  }
   return made;
 }
 

@@ -1,7 +1,7 @@
 // Formulas in a model's output: finds TeX between dollar signs or brackets, and has Temml turn it into MathML.
 
 import { element } from "./format.js";
-import { UNSPACED, isInWord, textOf } from "./words.js";
+import { UNSPACED, isInPattern, isInWord, textOf } from "./words.js";
 
 const CHARS_MAX = 5000;
 
@@ -17,6 +17,7 @@ const PRICE_AND_WORDS = new RegExp(String.raw`^\d[\d,.]*(?: +\p{L}{2}|.*(?:${UNS
 
 function token(type, pattern, source, isDisplayed) {
   const match = pattern.exec(source.slice(0, CHARS_MAX));
+  if (match && /^\\\S+$/.test(match[0]) && !/\\[a-zA-Z]{2}|=/.test(match[0]) && isInPattern("", match[0])) return undefined; // \[a-z\]
   return match ? { type, raw: match[0], text: match[1] ?? match[2], isDisplayed } : undefined;
 }
 
@@ -93,20 +94,4 @@ export function formula({ raw, text, isDisplayed }) {
   if (isDisplayed) made.tabIndex = 0; // it may scroll
   made.dataset.source = raw.trim();
   return made;
-}
-
-/** Handle a copy event, so that the selected formulas are copied whole and as TeX. Their characters lack the structure. */
-export function copyWithSources(event) {
-  const selection = getSelection();
-  if (selection.isCollapsed) return;
-  const range = selection.getRangeAt(0);
-  const formulas = [...document.querySelectorAll(".formula")].filter((one) => range.intersectsNode(one));
-  if (!formulas.length) return;
-  if (formulas[0].contains(range.startContainer)) range.setStartBefore(formulas[0]);
-  if (formulas.at(-1).contains(range.endContainer)) range.setEndAfter(formulas.at(-1));
-  const typeset = formulas.map((one) => [...one.childNodes]);
-  for (const one of formulas) one.replaceChildren(element("span", { text: one.dataset.source, className: "unset" }));
-  event.clipboardData.setData("text/plain", selection.toString().trim());
-  formulas.forEach((one, i) => one.replaceChildren(...typeset[i]));
-  event.preventDefault();
 }

@@ -39,3 +39,8 @@ export const isInWord = (before) => IN_WORD.test(tail(before));
 export function textOf(tokens) {
   return tokens.slice(-8).map(({ raw }) => raw.slice(-80)).join("");
 }
+
+const PATTERN = /^\W?\^\\|\\[dwsDWS](?![a-zA-Z])|\[\^?\w*?(?:a-[fz]|A-[FZ]|[01]-9)(?!\d)/;
+
+/** Whether the word that goes on from `before` to `after` is a regular expression, whose backslashes are text. */
+export const isInPattern = (before, after) => PATTERN.test(/\S*$/.exec(before)[0] + /^\S*/.exec(after.slice(0, 80))[0]);

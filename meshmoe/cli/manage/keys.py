@@ -20,6 +20,11 @@ from meshmoe.core.units import plural
 from meshmoe.mesh.admission.status import KeyStatus
 
 
+class _Listed(msgspec.Struct):
+    keys: list[KeyStatus]
+    chats_without_key: int = 0
+
+
 @click.group()
 def key() -> None:
     """Create, list and revoke API keys.
@@ -64,10 +69,15 @@ def _show(created: KeyStatus) -> None:
 def list_keys(as_json: bool, socket_path: Path) -> None:
     """List the keys, without their secrets."""
     answer = NodeClient(socket_path).get("/mesh/keys")
-    records = msgspec.json.decode(answer, type=dict[str, list[KeyStatus]])["keys"]
     if as_json:
         click.echo(answer)
-    elif not records:
+        return
+    listed = msgspec.json.decode(answer, type=_Listed)
+    records = listed.keys
+    if listed.chats_without_key:
+        what = f"browsers without a key have {plural(listed.chats_without_key, 'chat')} on this node"
+        click.echo(addressed(f"{what}: `meshmoe key inherit anonymous` moves them to `meshmoe open`"), err=True)
+    if not records:
         click.echo(addressed("this mesh has no keys: create one with `meshmoe key new NAME`"))
     else:
         rows = [{heading: cell(text) for heading, text in _row(record).items()} for record in records]
@@ -91,9 +101,12 @@ def revoke(name: str, socket_path: Path) -> None:
 @click.argument("name")
 @socket_option
 def inherit(name: str, socket_path: Path) -> None:
-    """Give a key the chats and usage of its name's revoked key."""
+    """Give a key the chats and usage of its name's revoked key. `anonymous` gives you the chats without a key."""
     _change_chats(socket_path, name, "POST")
-    click.echo(f"{name} now has the chats of the revoked key")
+    if name == "anonymous":
+        click.echo(addressed("`meshmoe open` now shows the chats of the browsers without a key"))
+    else:
+        click.echo(f"{name} now has the chats of the revoked key")
 
 
 @key.command()

@@ -97,6 +97,13 @@ def test_a_caller_reaches_only_its_own_chats(tmp_path):
         assert titles(phone) == ["the owner's"]
 
 
+def test_the_owner_can_recover_the_chats_of_a_browser_that_has_lost_its_storage(tmp_path):
+    with node(tmp_path) as (served, owner), guest(served) as browser:
+        ask(served, browser, text="Orphaned")
+        owner.post("/mesh/keys/anonymous/chats").raise_for_status()
+        assert (titles(owner), titles(browser)) == (["Orphaned"], [])
+
+
 def test_a_guest_who_opens_the_owners_link_keeps_its_chats(tmp_path):
     with node(tmp_path) as (served, owner), guest(served) as browser:
         ask(served, browser, text="Early")

@@ -3,9 +3,10 @@
 import { isStartingOver } from "../access.js";
 import { repeat } from "../feed.js";
 import { element, onEnter, setText } from "../format.js";
-import { copyWithSources } from "../math.js";
-import { encodingMenu, removableFile, undecodedFile } from "./attachments.js";
+import { removableFile } from "./attachments.js";
 import { Conversation } from "./conversation.js";
+import { copyAsShown } from "./copying.js";
+import { encodingMenu } from "./encodings.js";
 import { ModelPicker } from "./picker.js";
 import { Transcript } from "./transcript.js";
 
@@ -37,9 +38,10 @@ export class Chat {
     this.loading = "";
     this.hasStatus = new Promise((resolve) => { this.onStatus = resolve; });
     this.held = new Map(); // by id, the transcripts of the open conversation and of those with something unfinished
+    this.menus = new Map(); // the menus of encodings that are shown, by their ids
     this.listenToForm();
     this.listenForFiles(find("view-chat"), find("attach"), find("file"));
-    root.addEventListener("copy", copyWithSources);
+    root.addEventListener("copy", copyAsShown);
     const each = () => [...this.held.values()];
     addEventListener("pagehide", () => each().forEach(({ conversation }) => conversation.saveBeforeClosing()));
     addEventListener("beforeunload", (event) => {
@@ -107,6 +109,12 @@ export class Chat {
     this.render();
     this.transcript.scrollToEnd();
     this.wake();
+  }
+
+  /** Take the conversation off the screen while the node refuses this browser. What is unsaved stays for its next key. */
+  setLocked(isLocked) {
+    this.messages.hidden = isLocked;
+    this.form.hidden = isLocked;
   }
 
   /** Delete the drafts of the conversations that have been opened in this tab. */
@@ -227,15 +235,22 @@ export class Chat {
     const { open } = this;
     const { files } = open.head.draft;
     const waiting = open.reading.map(({ name }) => `Reading ${name}${open.isSending ? " before sending" : ""}…`);
-    const shown = JSON.stringify([open.id, files.map(({ id }) => id), waiting, open.undecoded]);
+    const shown = JSON.stringify([open.id, files.map(({ id }) => id), waiting]);
     if (shown === this.shownFiles) return;
     this.shownFiles = shown;
-    const decoder = (file) => (encoding) => open.decode(file, encoding);
-    const menuOf = (file) => (open.sources.has(file.id) ? [encodingMenu(open.sources.get(file.id), decoder(file))] : []);
+    const focused = this.files.contains(document.activeElement) ? document.activeElement : null;
+    const menus = new Map();
+    for (const file of files.filter(({ encoding }) => encoding)) {
+      const menu = this.menus.get(file.encoding.menu) ?? encodingMenu(file, open.loadFile, (chosen) => open.decode(file, chosen));
+      if (!waiting.length || !menu.isConnected) menu.value = file.encoding.chosen; // otherwise the user may have gone on
+      menus.set(file.encoding.menu, menu);
+    }
+    this.menus = menus;
+    const menuOf = ({ encoding }) => (encoding ? [menus.get(encoding.menu)] : []);
     this.files.replaceChildren(
       ...files.flatMap((file) => [...removableFile(file, open.loadFile, () => open.detach(file)), ...menuOf(file)]),
-      ...open.undecoded.flatMap((file) => undecodedFile(file, decoder(file), () => open.detach(file))),
       ...waiting.map((text) => element("span", { text, className: "muted", attributes: { role: "status" } })),
     );
+    focused?.focus();
   }
 }

@@ -5,7 +5,7 @@
 
 import { call, isUnreachable, reason } from "../feed.js";
 import { sentence } from "../format.js";
-import { contentOf } from "./attachments.js";
+import { contentOf, documentOf } from "./attachments.js";
 import { newId } from "./earlier.js";
 
 const SAVE_PAUSE_MS = 300; // between two saves while the user types
@@ -28,8 +28,6 @@ export class Conversation {
     this.sequence = 0;
     this.unsaved = {}; // of `draft`, `model`, `mode` and the settings, by name
     this.reading = []; // the files that are being read, each {name, done}
-    this.sources = new Map(); // by its id, the {file, encoding} of each file of the draft whose encoding can be changed
-    this.undecoded = []; // the files that wait for the user to choose their encoding, each {file, encoding, question}
     this.refusals = []; // why files were not attached, or why a message was not sent
     this.saveProblem = "";
     this.nodeProblem = "";
@@ -43,7 +41,7 @@ export class Conversation {
   }
 
   get hasFiles() {
-    return this.head.draft.files.length + this.reading.length + this.undecoded.length > 0;
+    return this.head.draft.files.length + this.reading.length > 0;
   }
 
   get hasUnsaved() {
@@ -96,13 +94,15 @@ export class Conversation {
     return this.enqueue(() => {});
   }
 
-  /** Like `enqueue`, for a user's action. Its error is shown until the next one. Resolves to whether it has succeeded. */
-  async act(work) {
+  /**
+   * Like `enqueue`, for a user's action, which `what` names. Its error is shown until the next one. Resolves to whether it
+   * has succeeded.
+   */
+  async act(what, work) {
     this.refusals = [];
     const error = await this.enqueue(work);
     if (!error) return true;
-    if (isUnreachable(error)) this.nodeProblem = sentence(reason(error)); // until the node answers again
-    else this.refusals.push(sentence(reason(error)));
+    this.refusals.push(sentence(isUnreachable(error) ? `${what} has failed, because ${reason(error)}` : reason(error)));
     this.onChange();
     return false;
   }
@@ -174,44 +174,45 @@ export class Conversation {
   };
 
   /** Add files to the draft, one after the other. `takesImages` resolves to whether the model reads images. */
-  attach(files, takesImages, encoding = "") {
-    if (!this.reading.length) this.refusals = [];
-    for (const file of files) {
-      const entry = { name: file.name };
-      const read = async () => {
-        const content = await contentOf(file, await takesImages, encoding);
-        const error = await this.enqueue(async () => {
-          const { id } = await this.request("/files", "POST", content);
-          if (content.encoding) this.sources.set(id, { file, encoding: content.encoding });
-        });
-        if (error) throw new Error(`cannot be attached: ${reason(error)}.`);
-      };
-      entry.done = Promise.resolve(this.reading.at(-1)?.done).then(read).catch((error) => {
-        entry.isRefused = true;
-        const problem = `${file.name} ${error.message}`;
-        if (error.needsEncoding) this.undecoded.push({ file, encoding: "", question: problem });
-        else this.refusals.push(problem);
-      }).then(() => {
-        this.reading.shift();
-        this.onChange();
+  attach(files, takesImages) {
+    for (const file of files) this.read(file.name, async () => contentOf(file, await takesImages));
+  }
+
+  /** Read the file that has a menu of encodings again, in the one that the user has chosen there. */
+  decode({ name, encoding: { menu } }, chosen) {
+    this.read(name, async () => {
+      const file = this.head.draft.files.find((one) => one.encoding?.menu === menu); // an earlier choice has replaced it
+      if (!file) throw new Error("has been removed.");
+      const { source } = await this.loadFile(file).catch((error) => {
+        throw new Error(`cannot be read: ${reason(error)}.`);
       });
-      this.reading.push(entry);
-    }
+      this.contents.delete(file.id);
+      return { ...await documentOf(name, source, false, { ...file.encoding, chosen }), replaces: file.id };
+    });
+  }
+
+  /** Store the content that `prepare` resolves to, after that of the files that are being read already. */
+  read(name, prepare) {
+    if (!this.reading.length) this.refusals = [];
+    const entry = { name };
+    const store = async (content) => {
+      const error = await this.enqueue(() => this.request("/files", "POST", content));
+      if (error) throw new Error(`cannot be attached: ${reason(error)}.`);
+    };
+    entry.done = Promise.resolve(this.reading.at(-1)?.done).then(prepare).then(store).catch((error) => {
+      entry.isRefused = true;
+      this.refusals.push(`${name} ${error.message}`);
+    }).then(() => {
+      this.reading.shift();
+      this.onChange();
+    });
+    this.reading.push(entry);
     this.onChange();
   }
 
-  /** Remove a file of the draft, or one that waits for its encoding. */
+  /** Remove a file of the draft. */
   detach(file) {
-    this.undecoded = this.undecoded.filter((other) => other !== file);
-    this.sources.delete(file.id);
-    return this.act(() => file.id && this.request(`/files/${file.id}`, "DELETE"));
-  }
-
-  /** Read such a file again in another encoding. */
-  decode(file, encoding) {
-    const source = this.sources.get(file.id) ?? file;
-    this.detach(file);
-    this.attach([source.file], false, encoding);
+    return this.act(`Removing ${file.name}`, () => this.request(`/files/${file.id}`, "DELETE"));
   }
 
   /**
@@ -228,8 +229,9 @@ export class Conversation {
       isRefused ||= entry.isRefused;
     }
     if (!isRefused) {
-      await this.act(async () => {
-        if (this.undecoded.length) throw new Error(`Choose the encoding of ${this.undecoded[0].file.name}, or remove it`);
+      await this.act("Sending your message", async () => {
+        const undecoded = this.head.draft.files.find((file) => file.encoding?.question);
+        if (undecoded) throw new Error(`Choose the encoding of ${undecoded.name}, or remove it`);
         const question = await prepare();
         const files = this.head.draft.files.map(({ id }) => id);
         await this.request("/answer", "POST", { ...question, action: "send", turn: this.turns.at(-1)?.id ?? 0, files });
@@ -241,7 +243,7 @@ export class Conversation {
 
   /** Have a turn answered again, or further. `question` resolves to the body of that request. */
   answer(question) {
-    return this.act(async () => this.request("/answer", "POST", await question));
+    return this.act("Asking for an answer", async () => this.request("/answer", "POST", await question));
   }
 
   /** Delete the draft with its files. */
@@ -251,11 +253,11 @@ export class Conversation {
   }
 
   stop() {
-    return this.act(() => this.request("/answer", "DELETE"));
+    return this.act("Stopping the answer", () => this.request("/answer", "DELETE"));
   }
 
   /** Show another `version` of a turn, or change the `first` turn that the model gets. */
   change(wanted) {
-    return this.act(() => this.request("", "PATCH", wanted));
+    return this.act("Changing the chat", () => this.request("", "PATCH", wanted));
   }
 }

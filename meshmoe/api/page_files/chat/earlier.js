@@ -25,6 +25,24 @@ export function importEarlierChats() {
   return navigator.locks ? navigator.locks.request("meshmoe-import", work) : work();
 }
 
+/** Return whether this browser has anything to import. */
+export async function hasEarlierChats() {
+  if (parsed(localStorage.getItem("meshmoe-settings"))?.system || parsed(sessionStorage.getItem("meshmoe-chat"))?.length) return true;
+  const database = await openDatabase();
+  try {
+    return Boolean(database && await result(database.transaction("summaries").objectStore("summaries").count()));
+  } finally {
+    database?.close();
+  }
+}
+
+/** Resolve to null if there is none. */
+function openDatabase() {
+  const opening = indexedDB.open(DATABASE);
+  opening.onupgradeneeded = () => opening.transaction.abort();
+  return result(opening).catch(() => null);
+}
+
 function parsed(text) {
   try {
     return JSON.parse(text);
@@ -54,9 +72,7 @@ async function importTab() {
 
 /** The empty database stays, because a tab of the earlier release may still save a chat in it. */
 async function importDatabase() {
-  const opening = indexedDB.open(DATABASE);
-  opening.onupgradeneeded = () => opening.transaction.abort(); // there is none
-  const database = await result(opening).catch(() => null);
+  const database = await openDatabase();
   if (!database) return;
   const store = (name, mode) => database.transaction(name, mode).objectStore(name);
   try {

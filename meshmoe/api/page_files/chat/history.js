@@ -2,24 +2,33 @@
 
 import { ask, belongTo, call, isUnreachable, reason, repeat } from "../feed.js";
 import { button, element, onEnter, sentence, setText } from "../format.js";
-import { importEarlierChats } from "./earlier.js";
+import { hasEarlierChats, importEarlierChats } from "./earlier.js";
 
 const PAUSE_MS = 2000;
 const IMPORT_PAUSE_MS = 30_000; // after the node has refused a chat
 
 export class History {
-  /** `problem` is the element for errors, and `signOut` a button. `onDeleted` is called with the id of a chat that the user has deleted. */
-  constructor(list, problem, signOut, onDeleted) {
+  /**
+   * `problem` is the element for errors, and `signOut` a button. `offer` asks whether to import chats. `told.deleted` is
+   * called with the id of a chat that the user has deleted, and `told.locked` with whether this browser has lost its access.
+   */
+  constructor(list, problem, signOut, offer, told) {
     this.list = list;
     this.problem = problem;
     this.signOut = signOut;
-    this.onDeleted = onDeleted;
+    this.told = told;
     this.outcome = ""; // the error or the warning of the user's last action
     this.current = "";
     this.stamp = "";
     this.rows = new Map();
     this.importDueMs = 0;
     this.importProblem = "";
+    this.offer = offer;
+    this.mayShare = false;
+    offer.querySelector("button").addEventListener("click", () => {
+      this.mayShare = true;
+      this.importChats(true);
+    });
     this.refresh = repeat(async () => {
       await this.fetchList();
       return PAUSE_MS;
@@ -36,22 +45,35 @@ export class History {
 
   async fetchList() {
     try {
-      const { stamp, chats, person } = await call(`mesh/chats?stamp=${this.stamp}`);
+      const { stamp, chats, person, is_shared: isShared } = await call(`mesh/chats?stamp=${this.stamp}`);
       this.stamp = stamp;
       belongTo(person);
+      this.told.locked(false);
       this.signOut.hidden = !person; // a guest would lose its chats
       if (chats) this.show(chats);
       setText(this.problem, this.outcome || this.importProblem);
-      if (performance.now() >= this.importDueMs) this.importChats();
+      if (performance.now() >= this.importDueMs) this.importChats(isShared);
     } catch (error) {
-      setText(this.problem, isUnreachable(error) || error.status === 401 ? "" : sentence(error.message)); // the header has those
+      if (error.status === 507) this.told.locked(false); // the node knows this browser, but cannot read its chats
+      if (error.status === 401 && this.stamp) {
+        this.told.locked(true);
+        this.show([]);
+        this.stamp = "";
+        this.outcome = "";
+        this.importDueMs = 0; // the next key may be another person's
+      }
+      const isInHeader = isUnreachable(error) || error.status === 401;
+      setText(this.problem, isInHeader ? this.outcome : sentence(error.message));
     }
   }
 
-  async importChats() {
+  /** Move an earlier release's chats to the node. If others would see them there, that waits for the user's consent. */
+  async importChats(isShared) {
     this.importDueMs = Infinity;
     try {
-      await importEarlierChats();
+      const mustAsk = isShared && !this.mayShare;
+      this.offer.hidden = !mustAsk || !await hasEarlierChats();
+      if (!mustAsk) await importEarlierChats();
       this.importProblem = "";
     } catch (error) {
       this.importProblem = sentence(`Some chats are still only in this browser, because ${reason(error)}`);
@@ -99,25 +121,26 @@ export class History {
   }
 
   actions(id, link, close) {
-    const attempt = async (action) => {
-      const problem = await action.then((result) => result?.warning, (error) => !isUnreachable(error) && reason(error));
+    const attempt = async (what, action) => {
+      const failure = (error) => `${what} “${link.title}” has failed, because ${reason(error)}`;
+      const problem = await action.then((result) => result?.warning, failure);
       this.outcome = problem ? sentence(problem) : "";
       setText(this.problem, this.outcome);
       this.refresh();
     };
     const remove = async () => {
       const result = await call(`mesh/chats/${id}`, "DELETE");
-      this.onDeleted(id);
+      this.told.deleted(id);
       return result;
     };
     return element("div", { className: "actions", children: [
       button("Rename", () => {
         close();
-        rename(link, (title) => attempt(call(`mesh/chats/${id}`, "PATCH", { title })));
+        rename(link, (title) => attempt("Renaming", call(`mesh/chats/${id}`, "PATCH", { title })));
       }),
-      button("Delete", () => confirm(`Delete “${link.title}”?`) && attempt(remove())),
-      button("Export Markdown", () => attempt(exportChat(id, link.title, "md"))),
-      button("Export JSON", () => attempt(exportChat(id, link.title, "json"))),
+      button("Delete", () => confirm(`Delete “${link.title}”?`) && attempt("Deleting", remove())),
+      button("Export Markdown", () => attempt("Exporting", exportChat(id, link.title, "md"))),
+      button("Export JSON", () => attempt("Exporting", exportChat(id, link.title, "json"))),
     ] });
   }
 }
