@@ -15,8 +15,8 @@ from meshmoe.api.chats.copying import count_chats
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.manage.models import delete_model, remove_packed
 from meshmoe.cli.manage.backup.settings import restored_dir
+from meshmoe.cli.manage.models import delete_model, remove_packed
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.api_key import kept_key_path
 from meshmoe.cli.starting.own_mesh import chosen_state_note
