@@ -106,7 +106,8 @@ def _read_legacy(data: bytes, own_pages: Sequence[str], *, has_mark: bool) -> Do
     if same is not None and has_evidence and _is_plausible(words, same):
         return replace(_guessed(with_newlines(text), same), likely_encodings=likely)
     guess = guesses[0]
-    if own_text is None or own_text == text:
+    if own_text is None or not is_own_plausible or own_text == text:
+        guess = guess if _is_plausible(words, guess) else next(iter(likely))
         raise UnknownEncodingError(f"is not UTF-8, and may be in {guess}", guess, likely=likely)
     lines = enumerate(zip(text.split("\n"), own_text.split("\n"), strict=True), 1)
     line = next(number for number, (guessed, other) in lines if guessed != other)
