@@ -19,6 +19,7 @@ _PLAIN_KEY = r"/[A-Za-z0-9_$@.\/-]{1,128}/"
 _UNQUOTED_NAME = re.compile(r"""(?![\s/])[^<>"\x00-\x1f]+(?<!\s)""")
 _BARE_NAME = re.compile(r"""(?!\s)[^<>"'=,(){}\x00-\x1f]{1,128}(?<!\s)""")
 """The names that the parser can read inside a tag, and those that it can read before ``=`` or ``:``."""
+_COLON_AND_VALUE = re.compile(r":\s*(?:[-\d\[]|[Tt]rue|[Ff]alse|null|None|$)")
 _ESCAPE = r"""\\(["\\\/bfnrt]|u[0-9a-fA-F]{4})"""
 _JSON_STRING = rf"""/"([^"\\\x00-\x1f]|{_ESCAPE})*"/"""
 """A string that nothing restricts may have any character as an escape."""
@@ -116,7 +117,7 @@ class _GemmaArguments(_SeparateArguments):
         return self._member(key, schema)
 
     def _key(self, key: Key) -> str:
-        is_plain = key.name is None or ":" not in key.name
+        is_plain = key.name is None or not _COLON_AND_VALUE.search(key.name)
         plain = self._plain_key(key, _BARE_NAME) if is_plain else ""
         if key.name is not None:
             return plain or literal(json.dumps(key.name, ensure_ascii=False))
@@ -174,8 +175,9 @@ class _XmlArguments(_PythonArguments):
             return ""
         found = []
         for is_text, values in zip(("true", "false"), self._unescaped(key, name, schema, depth), strict=True):
-            head = self._lark.text(self._begin.rstrip("\n"), KEY=name, IS_STRING=literal(is_text))
-            found += [f"{head} {one_of(values)}"] if values else []
+            if values:
+                head = self._lark.text(self._begin.rstrip("\n"), KEY=name, IS_STRING=literal(is_text))
+                found.append(f"{head} {one_of(values)}")
         return self._lark.rule(one_of(found)) if found else ""
 
     def _unescaped(self, key: Key, name: str, schema: Schema, depth: int) -> tuple[list[str], list[str]]:

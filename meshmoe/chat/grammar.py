@@ -26,13 +26,14 @@ from meshmoe.chat.errors import wrong
 from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of
 from meshmoe.chat.schema.shapes import ANY_OBJECT, Schema
 from meshmoe.chat.tools.call_syntax import ToolCallFormat
-from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX
+from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, GRAMMAR_RULES_MAX
 from meshmoe.chat.value_grammar import ValueGrammar, answer_grammar
 
 _SPACES = r"/\s{1,16}/?"
 """Whitespace between the parts of a turn. Without a limit, a weak model could generate it forever."""
 
-_LENIENT_BYTES_MAX = GRAMMAR_BYTES_MAX // 8
+_LENIENT_BYTES_MAX = GRAMMAR_BYTES_MAX // 4
+_LENIENT_RULES_MAX = GRAMMAR_RULES_MAX // 2
 """Tools that are not strict get rules only up to this size of the grammar, so that it is never refused for them."""
 
 
@@ -97,6 +98,7 @@ class _Turn(LarkWriter):
         self._opening = opening
         self._reasons = form.reasons(tokenizer)
         self._writer = argument_grammar(self, form)
+        self._any_arguments: str | None = None
         self._arguments = {tool.name: self.rule(self._arguments_of(tool)) for tool in tools}
         self._one_call = one_call or not form.parallel
 
@@ -107,11 +109,14 @@ class _Turn(LarkWriter):
         if tool.strict and not found:
             problem = "required at # names a parameter whose name or values this model's call format cannot express"
             raise wrong("tools", f"in the parameters of {tool.name}, {problem}; avoid tags, quotes and brackets")
-        if tool.strict or (found and self.size_bytes <= _LENIENT_BYTES_MAX):
+        has_room = self.size_bytes <= _LENIENT_BYTES_MAX and self.rule_count <= _LENIENT_RULES_MAX
+        if tool.strict or (found and has_room):
             return found
         self.roll_back(before)
-        self._writer = argument_grammar(self, self._form)
-        return self._writer.expression(ANY_OBJECT)
+        self._writer = argument_grammar(self, self._form)  # The old one refers to the removed rules.
+        if self._any_arguments is None:
+            self._any_arguments = self._writer.expression(ANY_OBJECT)
+        return self._any_arguments
 
     def document(self, schema: Schema) -> str:
         """Match an answer that is a JSON document."""

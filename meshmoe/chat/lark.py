@@ -55,6 +55,7 @@ class LarkWriter:
         self._split = re.compile("(" + "|".join(map(re.escape, longest_first)) + ")")
         self._rules: list[str] = []
         self._names: dict[tuple[str, str], str] = {}
+        self._pieces: dict[str, str] = {}
         self._count = 0
         self.size_bytes = 0
         """The size of the rules so far."""
@@ -82,6 +83,11 @@ class LarkWriter:
         self._rules.append(f"{head}: {body}")
         self.size_bytes += len(self._rules[-1].encode()) + 1
 
+    @property
+    def rule_count(self) -> int:
+        """The number of rules so far."""
+        return len(self._rules)
+
     def checkpoint(self) -> tuple[int, int, int]:
         """Return the state for `roll_back`."""
         return len(self._rules), len(self._names), self.size_bytes
@@ -90,6 +96,7 @@ class LarkWriter:
         """Remove the rules that have been added since a `checkpoint`."""
         rules, names, self.size_bytes = checkpoint
         del self._rules[rules:]
+        self._pieces.clear()
         self._names = dict(islice(self._names.items(), names))
 
     def rule(self, body: str) -> str:
@@ -120,7 +127,13 @@ class LarkWriter:
         """Match a string of the format, with its markers as tokens. ``filled`` has expressions for placeholders."""
         words = _PLACEHOLDERS | filled
         pieces = re.split(f"({'|'.join(words)})", text)
-        return " ".join(words.get(piece) or " ".join(map(self._part, self.parts(piece))) for piece in pieces).strip()
+        return " ".join(words.get(piece) or self._piece(piece) for piece in pieces).strip()
+
+    def _piece(self, piece: str) -> str:
+        """Match text without placeholders. The same few pieces recur for every parameter of every tool."""
+        if piece not in self._pieces:
+            self._pieces[piece] = " ".join(map(self._part, self.parts(piece)))
+        return self._pieces[piece]
 
     def _part(self, part: str) -> str:
         """Match a marker or a literal. Whitespace around tags is optional, since related models differ in it."""

@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
+from fractions import Fraction
 from functools import lru_cache
 from typing import Any
 
@@ -280,7 +281,9 @@ def _scalar(form: Number | Text, place: str, flaws: list[Flaw]) -> Number | Text
         return None if not is_plain and is_empty(terminal_of(form)) else form
     except LanguageError as error:
         flaws.append(Flaw("pattern" if isinstance(form, Text) else "multipleOf", place, str(error)))
-        return Text(form.least, form.most) if isinstance(form, Text) else Number(form.low, form.high)
+        if isinstance(form, Text):
+            return Text(form.least, form.most)
+        return Number(form.low, form.high, Fraction(1) if form.is_integer else None)
 
 
 def _children(shape: Shape) -> list[Schema]:

@@ -5,14 +5,17 @@ llguidance's own ranges go through a float, which changes the bounds of a 64-bit
 
 from __future__ import annotations
 
-import json
 from fractions import Fraction
 from functools import lru_cache
 
+from meshmoe.chat.schema.languages import LanguageError
 from meshmoe.chat.schema.shapes import Bound, Number
 
 _DIGITS_MAX = 100
 """Bounds are clamped to this many digits on each side of the point. The sampler ends a number well before that."""
+
+_FACTOR_MAX = 9999
+"""The largest significant digits of a step. The lexer needs a state for each remainder."""
 
 _WHOLE = f"(?:0|[1-9][0-9]{{0,{_DIGITS_MAX - 1}}})"
 _FRACTION = rf"\.[0-9]{{1,{_DIGITS_MAX}}}"
@@ -27,7 +30,11 @@ _PRECISE = r"/-?(?:[0-9]+|[0-9.]{1,16})/"
 
 @lru_cache(maxsize=1024)
 def terminal_of(number: Number) -> str:
-    """Return a terminal for numbers that fit, also after a client has rounded them to floats."""
+    """Return a terminal for numbers that fit, also after a client has rounded them to floats.
+
+    Raises:
+        LanguageError: A step cannot be enforced.
+    """
     limit = 10**_DIGITS_MAX
     low = None if number.low is None or number.low.value <= -limit else number.low
     high = None if number.high is None or number.high.value >= limit else number.high
@@ -41,7 +48,7 @@ def terminal_of(number: Number) -> str:
     if number.step and number.step != 1:
         conditions.append(_multiples(number.step))
     if number.avoided_steps:
-        conditions += [_SHORTEST, *(f"~{_multiples(step)}" for step in number.avoided_steps)]
+        conditions += [_SHORTEST, *(f"~{_multiples(step, is_avoided=True)}" for step in number.avoided_steps)]
     has_open_bound = any(bound.is_open and bound.value for bound in filter(None, (low, high)))
     if not number.is_integer and (has_open_bound or number.step or number.avoided_steps):
         conditions.append(_PRECISE)
@@ -93,10 +100,20 @@ def _at_most(value: Fraction, *, is_open: bool) -> str:
     return "|".join(choices) or "[^0-9.][0-9]"
 
 
-def _multiples(step: Fraction) -> str:
+def _multiples(step: Fraction, *, is_avoided: bool = False) -> str:
     """Match the multiples of a step, among numbers without an exponent."""
     whole, fraction = _digits(step)
-    if (whole + fraction).lstrip("0") == "1":
+    significant = (whole + fraction).strip("0")
+    if not significant or int(significant) > _FACTOR_MAX or (step * 10**_DIGITS_MAX).denominator > 1:
+        raise LanguageError("has too many digits")
+    if significant == "1" and (fraction or whole == "1"):
         return rf"/-?[0-9]+(?:\.[0-9]{{0,{len(fraction)}}}0*)?/"
-    multiples = json.dumps({"type": "number", "multipleOf": int(step) if step.denominator == 1 else float(step)})
-    return f"%regex {multiples}"
+    if step.numerator == 1 and step.denominator <= _FACTOR_MAX:
+        fractions = "|".join(_digits(step * count)[1] for count in range(step.denominator))
+        return rf"/-?[0-9]+(?:\.(?:{fractions})0*)?/"
+    if fraction and is_avoided:  # llguidance misses those multiples that have fewer digits than the step.
+        raise LanguageError("cannot be negated")
+    if fraction:
+        return f'%regex {{"type": "number", "multipleOf": {whole}.{fraction}}}'
+    zeros = whole[len(significant) :]
+    return f'("0" | %regex {{"type": "integer", "multipleOf": {significant}}} /(?:{zeros})/)'

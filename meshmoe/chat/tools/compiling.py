@@ -15,6 +15,9 @@ from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 GRAMMAR_BYTES_MAX = 4 << 20
 """The largest grammar that meshmoe builds for one request. Coding agents send the schemas of dozens of tools."""
 
+GRAMMAR_RULES_MAX = 16_000
+"""The most rules in such a grammar. A chain of them takes 9 KiB of stack for each."""
+
 LARK_BYTES_MAX = 128 << 10
 """The largest Lark grammar that a client may write. Nested groups take 1 KiB of stack for each byte."""
 
@@ -22,7 +25,7 @@ _STACK_BYTES = 255 << 20
 """The most that Python allows on Windows. Only the pages that are used take memory."""
 
 _LIMITS = LLParserLimits(
-    max_items_in_row=50_000, step_max_items=500_000, initial_lexer_fuel=20_000_000, step_lexer_fuel=5_000_000
+    max_items_in_row=50_000, step_max_items=500_000, initial_lexer_fuel=10_000_000, step_lexer_fuel=1_000_000
 )
 """The defaults fail for an object with several hundred optional members, and for a format with a limited length."""
 

@@ -263,7 +263,8 @@ def nested_arguments(written: str, schema: Schema) -> str:
         inner = _elements(text)
         types = schema.types
         if not inner:
-            empty = [value for value in ({}, []) if not text.strip() and json_type(value) in types]
+            containers: list[Any] = [] if text.strip() else [{}, []]
+            empty = [value for value in containers if json_type(value) in types]
             readings = _readings(text, types, schema)
             candidates = [*readings, *empty] if "string" in types else [*empty, *readings]
         else:

@@ -33,7 +33,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.chat.schema.normalize import SchemaError, normalize
-from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, compile_grammar
+from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, GRAMMAR_RULES_MAX, compile_grammar
 from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.core.errors import OverloadedError, RequestError
 from meshmoe.core.system import system
@@ -188,8 +188,6 @@ class Grammars:
             RequestError: The grammar is invalid, too large or too slow to compile.
             OverloadedError: Other grammars have taken too long.
         """
-        if len(grammar.encode()) > GRAMMAR_BYTES_MAX:
-            raise _refusal(f"the schemas need a grammar of more than {GRAMMAR_BYTES_MAX >> 20} MiB: simplify them")
         with trio.move_on_after(_WAIT_S_MAX) as waiting:
             async with self._lock:  # One compilation at a time, because schemas are untrusted input.
                 waiting.deadline = math.inf
@@ -221,6 +219,8 @@ class Grammars:
                 grammar = answer_grammar(normalize(json.loads(grammar), is_strict=True))
             except (SchemaError, json.JSONDecodeError) as error:
                 raise _refusal(str(error)) from None
+        if len(grammar.encode()) > GRAMMAR_BYTES_MAX or grammar.count("\n") > GRAMMAR_RULES_MAX:
+            raise _refusal("the schemas are too large to enforce: send fewer tools, or fewer properties")
         matcher = compile_grammar(self._tokenizer.tokenizer, LLMatcher.grammar_from_lark(grammar))
         if matcher.is_error():
             raise _refusal(f"{_TOO_COMPLEX} ({_line(matcher.get_error())})")

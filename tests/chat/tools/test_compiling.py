@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshmoe.chat.schema.shapes import ANY_OBJECT
-from meshmoe.chat.tools.compiling import LARK_BYTES_MAX
+from meshmoe.chat.tools.compiling import GRAMMAR_RULES_MAX, LARK_BYTES_MAX
 from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.sampling.grammar import Grammars
@@ -39,6 +39,16 @@ def test_references_may_nest_as_deeply_as_the_size_allows(name):
     grammars = Grammars(tokenizer, len(tokenizer), {tokenizer.eos_token_id})
     assert not trio.run(grammars.constraint, json.dumps(SCHEMAS[name])).complete
     assert threading.stack_size() == 0
+
+
+@pytest.mark.slow
+def test_the_longest_chain_of_rules_is_compiled_and_a_longer_one_is_refused():
+    tokenizer = byte_tokenizer()
+    grammars = Grammars(tokenizer, len(tokenizer), {tokenizer.eos_token_id})
+    schema = {"type": "array", "prefixItems": [{}] * (GRAMMAR_RULES_MAX - 100)}
+    assert not trio.run(grammars.constraint, json.dumps(schema)).complete
+    with pytest.raises(RequestError, match="too large"):
+        trio.run(grammars.constraint, json.dumps({"type": "array", "prefixItems": [{}] * 50_000}))
 
 
 def test_the_deepest_lark_grammar_is_enforced_and_a_larger_one_is_refused():
