@@ -76,6 +76,8 @@ CASES = {
     "pipeline_limit": ("{bundled} --turns 1", {"ROWS": {"2 responses": (4, 2, 2)}}),
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "rounding": ("{texts} {tiny}", {"WINDOWS_MAX": 1}),
+    "schema_compiling": ("--rounds 1", {}),
+    "schema_corpora": ("{directory}", {}),
     "turns": ("{directory} --layers 1 --rounds 1", {}),
     "weight_transfer": ("{directory}/model.gguf --rate 20mbit", {}),
     "wire": ("", {"TURNS": 1, "ROUNDS": 2}),

@@ -1,6 +1,7 @@
 """Tries a schema's grammar in one call format, or as an answer, and reads the output as a client would get it."""
 
 import json
+import re
 
 import numpy as np
 from llguidance import LLMatcher
@@ -16,7 +17,7 @@ from tests.chat.tools.format_samples import MARKS
 from tests.chat.tools.vocabularies import model
 
 ANSWER = "response_format"
-FORMATS = [ANSWER, *MARKS]
+CALL_FORMATS = list(MARKS)
 
 _WORDS = [
     "12",
@@ -40,6 +41,7 @@ _WORDS = [
 ]
 """Texts that are easily misread."""
 _BRACKETS = ['"', "'", "}", "]", ")", ",", '<|"|>']
+_KEY = re.compile(r"""[{,] ?["']([^:]*)["']:|(?:parameter=|name="|arg_key[:\w]*>)([^<>"]+)|[{(,] ?([\w.$@/-]+)[:=]""")
 _TOKENS_MAX = 700
 
 
@@ -117,3 +119,9 @@ class Speaker:
         reader = MessageReader(self._tokenizer, self._form, "", tools, schemas={"f": self._schema}, check=check)
         (call,) = [part.call for part in reader.finish(text, "stop") if part.call]
         return call.arguments
+
+
+def repeats_a_key(text):
+    """Return whether an output may have a key twice in one object, which no grammar can prevent for unlisted keys."""
+    keys = ["".join(groups) for groups in _KEY.findall(text)]
+    return len(set(keys)) < len(keys)

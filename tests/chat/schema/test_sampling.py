@@ -1,0 +1,85 @@
+"""Whatever a strict schema's grammar admits is valid under the original schema, in every format."""
+
+import json
+from pathlib import Path
+from random import Random
+
+import jsonschema_rs
+import pytest
+
+from meshmoe.chat.schema.formats import FORMATS
+from meshmoe.chat.schema.normalize import SchemaError
+from meshmoe.core.errors import RequestError
+from tests.chat.schema.random_schemas import random_arguments
+from tests.chat.schema.speakers import ANSWER, CALL_FORMATS, Speaker, repeats_a_key
+
+GENERATED = json.loads(Path(__file__).with_name("generated.json").read_text(encoding="utf-8"))
+"""What pydantic 2.14 and zod 4.7 generate for a model with the one field ``v``, each with a valid value."""
+
+SYNTAXES = [ANSWER, "qwen-coder", "hermes", "glm", "gemma", "lfm", "deepseek, markup", "minimax, tagged"]
+
+
+def check_samples(speaker, schema, rng, count):
+    """Return how many sampled outputs have been checked."""
+    judge = jsonschema_rs.validator_for(schema, validate_formats=True)
+    checked = 0
+    for text in filter(None, (speaker.sample(rng) for _ in range(count))):
+        try:
+            value = json.loads(speaker.read(text))
+        except json.JSONDecodeError:
+            assert repeats_a_key(text), text
+            continue
+        assert judge.is_valid(value), (schema, text)
+        checked += 1
+    return checked
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 20), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize("name", [ANSWER, *CALL_FORMATS])
+def test_samples_of_random_schemas_are_valid(name, seeds):
+    for seed in seeds:
+        rng = Random(f"{name} {seed}")
+        for _ in range(20):
+            schema = random_arguments(rng)
+            try:
+                speaker = Speaker(name, schema)
+            except (RequestError, SchemaError):
+                Speaker("hermes" if name == ANSWER else name, schema, strict=False)
+                continue
+            if check_samples(speaker, schema, rng, 2):
+                break
+        else:
+            pytest.fail("no schema has given a sample")
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize("name", SYNTAXES)
+def test_what_zod_and_pydantic_generate_works(name):
+    for title, (schema, value) in GENERATED.items():
+        speaker = Speaker(name, schema)
+        if name in SYNTAXES[:4]:  # `Speaker.text_of` writes only JSON and plain XML.
+            assert speaker.admits({"v": value}), title
+            assert json.loads(speaker.read(speaker.text_of({"v": value}))) == {"v": value}, title
+        if name not in SYNTAXES[:2]:
+            check_samples(speaker, schema, Random(title), 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FORMATS)
+def test_samples_of_a_format_have_it(name):
+    schema = {"type": "string", "format": name}
+    assert check_samples(Speaker(ANSWER, schema), schema, Random(name), 25)
+
+
+@pytest.mark.parametrize("name", ["qwen-coder", "glm", "minimax"])
+def test_the_other_arguments_decide_the_type_of_an_unquoted_one(name):
+    choices = [{"properties": {"value": {"type": kind}, "kind": {"const": kind}}} for kind in ("integer", "string")]
+    speaker = Speaker(name, {"anyOf": choices})
+    for arguments in ({"value": 12, "kind": "integer"}, {"value": "12", "kind": "string"}):
+        assert json.loads(speaker.read(speaker.text_of(arguments))) == arguments
+
+
+@pytest.mark.parametrize("name", ["qwen-coder", "glm"])
+def test_a_string_cannot_end_too_early_or_swallow_its_end_tag(name):
+    speaker = Speaker(name, {"properties": {"name": {"type": "string", "minLength": 3, "maxLength": 128}}})
+    assert [speaker.admits({"name": text}) for text in ("A", "Anna", "a" * 129)] == [False, True, False]
