@@ -36,6 +36,10 @@ CHUNK_ROWS_MAX = 4096
 STEP_ROWS_MAX = 256
 """Maximum number of sequences in one pipeline step, and of rows unless its nodes have announced that they take more."""
 
+SAMPLING_BYTES_MAX = 64 << 10
+"""The largest description of how a step's tokens are sampled that a peer gets. Each token with a penalty takes 16
+bytes. With more, hidden states return instead, which are smaller."""
+
 HEADER_BYTES_MAX = 256 << 10
 """Maximum size of the message frame. A call's rows dominate: 8192 rows x top-8 x 3 bytes per index = 196 KiB."""
 

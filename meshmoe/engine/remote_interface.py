@@ -4,7 +4,7 @@ There are two kinds of remote work:
 
 - Pipeline parallelism (`RemoteLayers`). A node that holds all experts of consecutive layers computes that *layer range*
   entirely, attention included. Adjacent layer ranges form a *pipeline*: hidden states travel from node to node, and
-  only the last one sends them back to the request's *home* node.
+  only the last one replies to the request's *home* node. If that has the last layer, it samples, and returns tokens.
 - Expert parallelism (`RemoteExperts`). In any other layer, only the experts that this node lacks are computed remotely.
 
 Each node keeps the KV cache of the layers that it computes. It may lose a sequence's cache at any time, because it
@@ -32,9 +32,6 @@ from meshmoe.engine.generation import GenerationStats
 type Pipeline = tuple[LayerRange, ...]
 """Adjacent layer ranges, in order. Never empty."""
 
-LOGITS_ROWS_MAX = 16
-"""The most rows of a step for which a peer sends logits. Each takes up to 1 MiB."""
-
 
 @dataclass(frozen=True)
 class PassRows:
@@ -44,10 +41,11 @@ class PassRows:
         sequences: The sequences in the batch, each once, in the order of their rows.
         tokens: Each row's token id, or -1 for an image row. Empty unless the pipeline begins at the first layer.
         decode: True for a decode step, False for prefill.
-        wanted: Indices of the rows whose output the home node needs.
+        wanted: Indices of the rows whose hidden states are needed.
         size: Total number of rows.
         may_relay: Whether the step may take the relay's fast path.
-        wants_logits: Whether the node with the last layer should also compute the output head for the wanted rows.
+        sampled: Indices of the rows for which the node with the last layer computes the output head, and samples.
+        sampling: How it samples them; see `meshmoe.engine.backends.batch.Wanted`.
     """
 
     sequences: Sequence[SequenceRows]
@@ -56,7 +54,8 @@ class PassRows:
     wanted: Sequence[int]
     size: int
     may_relay: bool = field(kw_only=True)
-    wants_logits: bool = field(default=False, kw_only=True)
+    sampled: Sequence[int] = field(default=(), kw_only=True)
+    sampling: bytes = field(default=b"", kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -64,15 +63,15 @@ class RangeOutput:
     """The output of some layers for a step's rows.
 
     Attributes:
-        hidden: ``[R, H]`` in the model's dtype, the input of the next layer. The home node gets only the wanted rows.
+        hidden: ``[wanted rows, H]`` in the model's dtype, the input of the next layer.
         chosen: int16 ``[MoE layers, R, k]``, the experts that the routers selected; -1 for none.
-        logits: float32 ``[n, vocabulary]`` for the wanted rows, if they were asked for and the last node has sent them.
+        tokens: Those of the sampled rows. A negative one stands for an error of sampling.
         computed_s: The time that each range has taken, without queues. Empty if one has shared a pass with other steps.
     """
 
     hidden: Tensor
     chosen: NDArray[np.int16]
-    logits: Tensor | None = field(kw_only=True)
+    tokens: Sequence[int] = field(default=(), kw_only=True)
     computed_s: Sequence[float] = field(default=(), kw_only=True)
 
 

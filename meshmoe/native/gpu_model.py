@@ -16,8 +16,7 @@ tensor cores, but its bits depend on where chunks begin, so decoding could not g
 Hyper-connections and Inkling 2's attention residuals (``streams.h``) have the CPU's layout on the GPU.
 Qwen3.8-Flash-Next's n-gram table stays on disk: the host looks up a pass's rows and uploads them with it.
 
-Sampling stays on the CPU, where grammars and penalties are. It skips most of the vocabulary, so it needs no kernel.
-Only draft tokens are sampled on the GPU (``drafts/``), so that the steps of a draft need not wait for the host.
+A pass samples its tokens on the GPU (``tokens/``), so logits reach the CPU only for a grammar or log probabilities.
 
 Attention's long sums are exact in any order, so they run on float16 tensor cores. Prefill keeps scores and outputs in
 registers, as FlashAttention-2 does. Decode computes all chunks in parallel, and a second kernel adds them in order, so

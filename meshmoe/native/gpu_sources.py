@@ -29,7 +29,7 @@ POSITION_BIAS = "#define POSITION_BIAS 1\n"
 PARTS = {
     "LAYER": (
         *("round_all_", "norm_row_", "pack_rows_", "activate_", "copy_words_", "tile_pairs_"),
-        *("scatter_row_", "give_row_", "add_narrow_", "cap_all_", "store_ring_"),
+        *("scatter_row_", "give_row_", "add_narrow_", "cap_all_", "store_ring_", "convert_row_"),
     ),
     "DECODE": (
         *("norm_and_score_", "route_", "join_row_"),
@@ -47,7 +47,8 @@ PARTS = {
         *("mix_sums_", "gate_messages_", "write_sums_", "restart_loop_"),
     ),
     "RELATIVE": ("clip_heads_",),
-    "DRAFT": ("begin_draft_", "draw_draft_"),
+    "DRAFT": ("begin_draft_",),
+    "SAMPLING": ("draw_",),
 }
 """Kernels that are compiled together."""
 
@@ -186,6 +187,8 @@ def trunk_modules(
             sources["PREFILL"] = sums + macros + source_of(None, number, shared_bytes, ["PREFILL"])
         if any(layer.relative for layer in layers):
             sources["RELATIVE"] = source_of(None, parts=["RELATIVE"])
+    if not bidirectional:
+        sources["SAMPLING"] = source_of(None, parts=["SAMPLING"])
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
     if any(layer.streams or layer.residuals for layer in layers):

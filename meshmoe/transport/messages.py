@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from meshmoe.core.messages import (
     CHUNK_ROWS_MAX,
+    SAMPLING_BYTES_MAX,
     STEP_ROWS_MAX,
     ByteCount,
     CallId,
@@ -39,7 +40,7 @@ from meshmoe.mesh.admission.api_keys import KeyName
 from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
 from meshmoe.mesh.switching.records import EXPERTS_MAX, FileDigests, Ledger
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 """Raise this with every change of a message. Nodes with another version are refused, and nothing is negotiated."""
 
 CALL_ROWS_MAX = 8192
@@ -228,8 +229,10 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     """The time that the call has spent on the nodes before the receiver, queued or computing."""
     computed_us: StageMicroseconds = ()
     """The part of that in which each of them computed. A node leaves its own out if the call shared a pass."""
-    logits: bool = False
-    """Whether the home node would like the logits of the wanted rows too. The last node may leave that to it."""
+    sampled: Annotated[tuple[Annotated[int, Meta(ge=0, lt=CHUNK_ROWS_MAX)], ...], Meta(max_length=STEP_ROWS_MAX)] = ()
+    """The rows for which the last node computes the output head, and returns a token."""
+    sampling: Annotated[bytes, Meta(max_length=SAMPLING_BYTES_MAX)] = b""
+    """How it samples them: for each, the struct ``Sampling`` of ``native/source/sampling.h`` with its adjustments."""
 
 
 class PipelineProgress(Message, frozen=True, tag="progress"):
@@ -242,13 +245,14 @@ class PipelineReply(CallMessage, frozen=True, tag="spanned"):
     """The result of a `PipelineCall`. Data lane.
 
     It has one tensor of the wanted rows, if there are any, and the same raw frame of selected experts as the call.
-    If the call asks for logits, a second raw frame can have them, as float32 ``[wanted rows, vocabulary]``.
     """
 
     held_us: Annotated[int, Meta(ge=0)] = 0
     """The time that the call has spent on the nodes. The rest of its duration was on the links."""
     computed_us: StageMicroseconds = ()
     """As in the call."""
+    tokens: Annotated[tuple[Annotated[int, Meta(ge=-2, lt=1 << 31)], ...], Meta(max_length=STEP_ROWS_MAX)] = ()
+    """Those of the sampled rows. -1 means that a row's logits are not finite, and -2 that memory has run out."""
 
 
 class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):

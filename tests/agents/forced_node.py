@@ -30,7 +30,7 @@ def main(directory, options):
             text = "A title" if self.step is None else script[step]
             self.forced = iter(tokenizer.encode(f"{reasoning}{text}<|im_end|>").ids)
 
-        def choose(self, logits, drawn=-1):
+        def choose(self, prediction):
             return Choice(next(self.forced, tokenizer.token_to_id("<|im_end|>")), None, ())
 
     finish = emitter.TokenEmitter._finish

@@ -11,7 +11,10 @@ import zmq
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.native.relay import RELAY_ROWS_MAX, Relay, pack_hops
+from meshmoe.engine.generation import SamplingParams
+from meshmoe.engine.remote_interface import PassRows
 from meshmoe.engine.runtime.job import StopFlag
+from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.native.library import WorkspaceTable, library
 from tests.engine.batches import IDS
 from tests.fuzz.models import FAMILIES, new_bench
@@ -59,7 +62,7 @@ class _Node:
     def workspace(self, rows):
         """Return the address of a batch whose rows have selected the first experts."""
         address = ctypes.addressof(self._workspace)
-        assert library().meshmoe_fit(address, ctypes.byref(self.bench.engine.residents.model), rows, 0)
+        assert library().meshmoe_fit(address, ctypes.byref(self.bench.engine.residents.model), rows, rows)
         chosen = ctypes.cast(self._workspace.chosen, ctypes.POINTER(ctypes.c_int32))
         top_k = self.bench.engine.sizes.top_k
         for at in range(rows * top_k):
@@ -81,6 +84,16 @@ class _Node:
         while self.peer.poll(0):
             sent.append(self.peer.recv())
         return sent
+
+
+def _step(names, rows, *, samples):
+    """Describe a decode step that returns hidden states, and tokens too if it ``samples``."""
+    sequences = [SequenceRows(name, _LENGTH, rows) for name in names]
+    every = range(rows * len(names))
+    sampled = every if samples else ()
+    sampler = Sampler(SamplingParams(temperature=0.8, top_k=9, top_p=0.9, presence_penalty=1.0, seed=1), ())
+    sampling = sampler.describe([5, 7]) * len(sampled)
+    return PassRows(sequences, [], True, every, len(every), may_relay=True, sampled=sampled, sampling=sampling)
 
 
 @cache
@@ -110,7 +123,9 @@ def relay_replies(data):
     # A bytes object has spare room at its end, where the sanitizer would not notice a read.
     content = (ctypes.c_char * len(data[1:])).from_buffer(np.frombuffer(data[1:], np.uint8).copy())
     seconds = node.asker.take_experts(node.workspace(2), 0, [0, 1], content)
-    step = node.asker.take_layers(node.workspace(2), _FIRST_LAYERS, content)
+    steps = (_step([1], 2, samples=samples) for samples in (False, True))
+    taken = [node.asker.take_layers(node.workspace(2), _FIRST_LAYERS, rows, content) for rows in steps]
+    step = taken[0] or taken[1]
     sizes = node.bench.engine.sizes
     assert seconds is None or seconds >= 0
     assert step is None or 0 <= sum(step.pairs) <= 2 * 3 * sizes.top_k
@@ -125,8 +140,9 @@ def call_seeds():
         steps = [(_FIRST_LAYERS, [1], 1), (_FIRST_LAYERS, [2], 3), (_LAST_LAYERS, [3], 1), (_LAST_LAYERS, [4, 3], 2)]
         calls = []
         for call, (hops, names, rows) in enumerate(steps, start=2):
-            sequences = [SequenceRows(name, _LENGTH, rows) for name in names]
-            assert node.asker.ask_layers(node.workspace(rows * len(names)), hops, sequences, call)
+            may_sample = hops is _FIRST_LAYERS or len(node.bench.engine.sizes.moe) == 3
+            step = _step(names, rows, samples=rows > 1 and may_sample)
+            assert node.asker.ask_layers(node.workspace(step.size), hops, step, call)
             calls.append(node.peer.recv())
         for rows in (1, 3, RELAY_ROWS_MAX):
             assert node.asker.ask_experts(node.workspace(rows), 0, [0, 1], _HERE, 9)

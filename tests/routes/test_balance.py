@@ -63,19 +63,14 @@ def test_a_slow_home_node_is_a_spare_route_of_its_own_requests():
     assert routes_of([machine(1.0, 5e9), machine(1.0)], holding(WHOLE, WHOLE)) == ["b" * 8, "a" * 8]
 
 
-@pytest.mark.parametrize(
-    ("rate_bytes_per_s", "peer_bytes_per_s", "rows"),
-    [(125e6, 10e9, 5), (250e6, 10e9, 16), (5e6, 10e9, 0), (125e6, 4.5e9, 0)],
-)
-def test_a_spare_route_computes_the_output_head_if_that_costs_it_less_than_it_saves(
-    rate_bytes_per_s, peer_bytes_per_s, rows
-):
-    """The head takes the home node 26 ms, or 3.25 ms per row if that is more. At 1 Gbit/s, a row's logits take 4.8."""
+@pytest.mark.parametrize(("peer_bytes_per_s", "home_heads"), [(10e9, set()), (6e9, set()), (4.5e9, {("b",) * 8})])
+def test_the_last_node_computes_the_output_head_unless_it_is_far_slower(peer_bytes_per_s, home_heads):
     model = replace(MODEL, head_bytes=260_000_000, vocabulary=150_000)
-    mesh = mesh_with(machine(1.0), machine(1.0, peer_bytes_per_s), rate_bytes_per_s=rate_bytes_per_s, model=model)
+    mesh = mesh_with(machine(1.0), machine(1.0, peer_bytes_per_s), model=model)
     router = Router("a", WHOLE)
     router.update(mesh, holding(WHOLE, WHOLE), [])
-    assert router.remote_head_rows == {("b",) * 8: rows}
+    assert ("b",) * 8 in router.speeds
+    assert router.home_heads == home_heads
 
 
 def leading(held, *, always=False):

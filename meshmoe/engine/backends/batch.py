@@ -24,7 +24,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, groupby
+from itertools import accumulate, compress, count, groupby
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -33,7 +33,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import LayerRange, SequenceRows
+from meshmoe.core.messages import SAMPLING_BYTES_MAX, LayerRange, SequenceRows
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError, CallingBackend, DirectCaller, PeerCalls
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, KvSequence, Progress, Row
@@ -41,7 +41,6 @@ from meshmoe.engine.kvcache.remote import (
     RemoteCache,
 )
 from meshmoe.engine.remote_interface import (
-    LOGITS_ROWS_MAX,
     PassRows,
     Pipeline,
     PipelineError,
@@ -50,6 +49,7 @@ from meshmoe.engine.remote_interface import (
 )
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
+from meshmoe.engine.sampling.sampler import Prediction
 from meshmoe.routes.routing_log import RoutingLog
 
 
@@ -105,6 +105,21 @@ class Columns(NamedTuple):
     ahead: Sequence[int] = ()
 
 
+class Wanted(NamedTuple):
+    """What a pass gives. By default, that is the logits of the rows that ask for them, and all hidden states.
+
+    Attributes:
+        sampling: `Sampler.describe` for each of those rows, joined. Unless it is empty, the device that computes the
+            output head samples, and gives tokens in place of logits. Only a batch-invariant backend can do that.
+        hidden_rows: The rows whose last hidden states are needed, ascending; None for all.
+    """
+
+    sampling: bytes = b""
+    hidden_rows: Sequence[int] | None = None
+
+
+_EVERYTHING = Wanted()
+
 type Run = tuple[KvSequence, int, int, int]
 """Consecutive rows of one sequence: the sequence, the first row, one past the last row, and the first position."""
 
@@ -117,7 +132,7 @@ class Batch(ABC):
         computed_s: Seconds that the last pass spent computing layers on this node.
         stages_s: The same for each peer of its pipelines. None if one has not reported it.
         alone: Whether its passes bypass this node's group.
-        wants_all_hidden: Whether `outcome` must have all rows, even if a peer computes the last layer.
+        tokens: Those that the last pass has sampled; see `Wanted`.
     """
 
     def __init__(self, backend: BatchBackend, job: Job) -> None:
@@ -127,7 +142,8 @@ class Batch(ABC):
         self.computed_s = 0.0
         self.stages_s: dict[str, float] | None = None
         self.alone = False
-        self.wants_all_hidden = False
+        self.tokens: Sequence[int] = ()
+        self._wanted = _EVERYTHING
         self._rows: Sequence[Row] = ()
         self._columns = Columns()
         self._moe_before = list(accumulate((at >= 0 for at in backend.sizes.moe), initial=0))
@@ -177,50 +193,62 @@ class Batch(ABC):
         )
 
     def execute(
-        self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = (), layers: range | None = None
+        self,
+        rows: Sequence[Row],
+        pipelines: Sequence[Pipeline] = (),
+        layers: range | None = None,
+        wanted: Wanted = _EVERYTHING,
     ) -> Sequence[Tensor]:
         """Like `forward`, but return a view of each row's logits, valid until the batch is reused or closed.
 
-        With ``layers``, only the KV cache of those is computed; see `meshmoe.engine.scheduler.repair`.
+        If the pass samples, there are none, and `tokens` has its results. With ``layers``, only the KV cache of those
+        is computed; see `meshmoe.engine.scheduler.repair`.
         """
-        count = len(self._backend.sizes.moe)
-        with self._reserved_rows(rows) as lengths, self._described(lengths if pipelines else {}) as sequences:
-            at, end = (0, count) if layers is None else (layers.start, layers.stop)
+        total = len(self._backend.sizes.moe)
+        with self._reserved_rows(rows, wanted) as lengths, self._described(lengths if pipelines else {}) as sequences:
+            at, end = (0, total) if layers is None else (layers.start, layers.stop)
             if (embeddings := self._input_embeddings()) is not None and at:
                 self._put(embeddings, slice(0, len(rows)))
             elif embeddings is not None:
                 self._set_image_rows(embeddings)
-            remote_logits = None
+            needs_head = end == total and any(self._columns.logits)
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
-                    self._compute_next(at, pipeline[0].begin)
-                asked = self._pass_rows(pipelines, pipeline, lengths, sequences)
-                keeps = layers is None and pipeline is pipelines[0]
-                remote_logits = self._run_pipeline(pipeline, lengths, asked, keeps=keeps)
+                    self._compute_next(at, pipeline[0].begin, None)
+                asked = self._pass_rows(pipelines, pipeline, sequences)
+                self._run_pipeline(pipeline, lengths, asked, keeps=layers is None and pipeline is pipelines[0])
+                needs_head = needs_head and not asked.sampled
                 at = pipeline[-1].end
-            if remote_logits is None and (at < end or end == count):
-                self._compute_next(at, end)
+            if at < end or needs_head:
+                self._compute_next(at, end, wanted.hidden_rows)
+            if needs_head and self._wanted.sampling:
+                self.tokens = self._tokens()
             self._wait_for_previous_chunks(self._progress.END)
-            logits = self._logits() if remote_logits is None else remote_logits.unbind()
+            logits = () if self._wanted.sampling else self._logits()
         if layers is None:
             self._count(self._chosen(), self._columns.stats)
         return logits
 
-    def decode_multi_step(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
+    def decode_multi_step(
+        self, choose: Callable[[Sequence[Prediction]], Sequence[int]], sampling: Callable[[], bytes]
+    ) -> None:
         """Keep decoding with minimal overhead between passes, after an `execute` with one row per sequence.
 
         No other job runs meanwhile. It may stop after any pass; the last sampled tokens are not in the KV cache.
 
         Args:
-            choose: Called with the logits of each pass, starting with those of the `execute`. It returns the next token
-                of each sequence, or an empty list to stop.
+            choose: Called with the results of each pass, starting with those of the `execute`. It returns the next
+                token of each sequence, or an empty list to stop.
+            sampling: Returns `Wanted.sampling` for the next pass.
 
         Raises:
             PipelineError: A GPU failed.
         """
-        choose(self._logits())
+        choose(self.tokens or self._logits())
 
-    def compute_layers(self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor]) -> RangeOutput:
+    def compute_layers(
+        self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor], wanted: Wanted = _EVERYTHING
+    ) -> RangeOutput:
         """Run a layer range for other nodes. Raises the same errors as `forward`.
 
         Args:
@@ -228,23 +256,20 @@ class Batch(ABC):
             begin: The first layer.
             end: One past the last layer.
             hidden: Tensors that concatenate to the ``[R, H]`` input. If ``begin`` is 0, they hold only the image rows.
+            wanted: What to return. Logits never are.
         """
-        with self._reserved_rows(rows):
+        with self._reserved_rows(rows, wanted):
             if begin > 0:
-                self._put(torch.cat(list(hidden)), slice(0, len(rows)))
+                self._put(hidden[0] if len(hidden) == 1 else torch.cat(list(hidden)), slice(0, len(rows)))
             elif hidden:
                 self._set_image_rows(torch.cat(list(hidden)))
-            self._compute_with_images(begin, end)
+            self._compute_with_images(begin, end, wanted.hidden_rows)
             chosen = self._chosen()[self._moe(begin, end)].astype(np.int16)
-            has_logits = end == len(self._backend.sizes.moe) and any(self._columns.logits)
-            return RangeOutput(self._hidden(), chosen, logits=torch.stack(list(self._logits())) if has_logits else None)
+            return RangeOutput(self.outcome(), chosen, tokens=self._tokens() if self._wanted.sampling else ())
 
     def outcome(self) -> Tensor:
-        """Return the last pass's ``[R, H]`` final hidden states, before the output norm.
-
-        If a peer computed the last layer, only the rows that asked for logits are valid; see `wants_all_hidden`.
-        """
-        return self._hidden()
+        """Return the ``[n, H]`` hidden states of the last pass's `Wanted.hidden_rows`, before the output norm."""
+        return self._hidden(self._wanted.hidden_rows)
 
     def abandon(self) -> None:
         """Make the current pass raise `BatchAbandonedError` soon. Call this on the compute thread."""
@@ -269,8 +294,15 @@ class Batch(ABC):
         """Set the input of the next layer for some rows."""
 
     @abstractmethod
-    def _hidden(self) -> Tensor:
-        """Return the current ``[R, H]`` hidden states in the model's dtype, as they are sent to peers."""
+    def _hidden(self, rows: Sequence[int] | None = None) -> Tensor:
+        """Return the current hidden states of some rows, or of all, in the model's dtype, as peers get them."""
+
+    def _expect(self, end: int, rows: Sequence[int] | None) -> None:  # noqa: B027
+        """Announce that after the next `_compute`, up to ``end``, `_hidden` is called only for these rows."""
+
+    def _tokens(self) -> Sequence[int]:
+        """Return the tokens that this node has sampled. A backend that is not batch-invariant samples none."""
+        return ()
 
     @abstractmethod
     def _logits(self) -> Sequence[Tensor]:
@@ -287,11 +319,13 @@ class Batch(ABC):
     # -- shared by all backends --------------------------------------------------------------------------------------
 
     @contextmanager
-    def _reserved_rows(self, rows: Sequence[Row]) -> Iterator[dict[KvSequence, int]]:
+    def _reserved_rows(self, rows: Sequence[Row], wanted: Wanted = _EVERYTHING) -> Iterator[dict[KvSequence, int]]:
         """Reserve KV blocks for the rows during a forward pass. Yields each sequence's new length."""
         self._columns = Columns._make(zip(*rows, strict=True))
         assert len(rows) <= GPU_ROWS_MAX or not self._backend.is_batch_invariant or any(self._columns.ahead)
         self._rows = self.peers.rows = rows
+        self._wanted = wanted if self._backend.is_batch_invariant else wanted._replace(sampling=b"")
+        self.tokens = ()
         self.peers.waited_s = 0.0
         self.computed_s = 0.0
         self.stages_s = {}
@@ -308,10 +342,10 @@ class Batch(ABC):
             if sequence.state is not None and sequence.reading < sequence.state.firm:
                 raise PipelineError("a failed pass has changed this request's recurrent state", forgotten=True)
             at = lengths.get(sequence, sequence.reading)
-            count = len(list(group))
-            lengths[sequence] = at + count
-            runs.append((sequence, first, first + count, at))
-            first += count
+            size = len(list(group))
+            lengths[sequence] = at + size
+            runs.append((sequence, first, first + size, at))
+            first += size
         for sequence, length in lengths.items():
             sequence.reserve(length - sequence.reading, decode=self._decode)
         self._progress = Progress()
@@ -355,17 +389,18 @@ class Batch(ABC):
         first, *self._added = torch.split(embeddings, size, 1)
         self._put(first, self._places)
 
-    def _compute_with_images(self, begin: int, end: int) -> None:
+    def _compute_with_images(self, begin: int, end: int, hidden_rows: Sequence[int] | None) -> None:
         """Run layers, adding image features after each of the early ones (DeepStack, arXiv 2406.04334)."""
         for at in range(begin, min(end, len(self._added))):
             self._compute(at, at + 1)
-            self._put(self._hidden()[self._places] + self._added[at], self._places)
+            self._put(self._hidden(self._places) + self._added[at], self._places)
             begin = at + 1
+        self._expect(end, hidden_rows)
         self._compute(begin, end)
 
-    def _compute_next(self, begin: int, end: int) -> None:
+    def _compute_next(self, begin: int, end: int, hidden_rows: Sequence[int] | None) -> None:
         self._wait_for_previous_chunks(end)
-        self._compute_with_images(begin, end)
+        self._compute_with_images(begin, end, hidden_rows)
         self._progress.reach(end)
 
     @contextmanager
@@ -383,34 +418,33 @@ class Batch(ABC):
                 one.repeat_news(rows.first)
             raise
 
-    def _pass_rows(
-        self,
-        route: Sequence[Pipeline],
-        pipeline: Pipeline,
-        lengths: dict[KvSequence, int],
-        sequences: list[SequenceRows],
-    ) -> PassRows:
+    def _pass_rows(self, route: Sequence[Pipeline], pipeline: Pipeline, sequences: list[SequenceRows]) -> PassRows:
         """Describe this pass to one pipeline of its route."""
         backend = self._backend
-        is_last = pipeline[-1].end == len(backend.sizes.moe)
-        wants_all = self.wants_all_hidden or not is_last
-        wanted = [at for at, row in enumerate(self._rows) if row.logits or wants_all]
-        tokens = [row.token for row in self._rows] if pipeline[0].begin == 0 else []
-        rows_max = min(LOGITS_ROWS_MAX, backend.routes.remote_head_rows.get(tuple(route), 0)) if is_last else 0
-        wants_logits = backend.is_batch_invariant and 0 < sum(self._columns.logits) == len(wanted) <= rows_max
-        # The relay bypasses a leader's group, and it carries no logits.
-        has_group = any(layers.node in backend.peer_groups for layers in pipeline)
-        may_relay = not has_group and not wants_logits
         size = len(self._rows)
-        return PassRows(sequences, tokens, self._decode, wanted, size, may_relay=may_relay, wants_logits=wants_logits)
+        sampling, hidden_rows = self._wanted
+        is_last = pipeline[-1].end == len(backend.sizes.moe)
+        predicted = list(compress(count(), self._columns.logits))
+        if not is_last or len(sampling) > SAMPLING_BYTES_MAX or tuple(route) in backend.routes.home_heads:
+            sampling = b""
+        if not is_last or hidden_rows is None:
+            wanted: Sequence[int] = range(size)
+        else:
+            wanted = hidden_rows if sampling else sorted({*hidden_rows, *predicted})
+        tokens = self._columns.token if pipeline[0].begin == 0 else ()
+        # The relay would bypass a leader's group.
+        may_relay = not any(layers.node in backend.peer_groups for layers in pipeline)
+        sampled = predicted if sampling else ()
+        return PassRows(
+            sequences, tokens, self._decode, wanted, size, may_relay=may_relay, sampled=sampled, sampling=sampling
+        )
 
     def _run_pipeline(
         self, pipeline: Pipeline, lengths: dict[KvSequence, int], asked: PassRows, *, keeps: bool
-    ) -> Tensor | None:
-        """Send the batch through a pipeline of peers, and store its output as the next layer's input.
+    ) -> None:
+        """Send the batch through a pipeline of peers, and store its output: `tokens`, or the next layer's input.
 
-        With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails. Returns the logits
-        if the pipeline's last node has computed them.
+        With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails.
         """
         peers = self._backend.remote_layers
         begin = pipeline[0].begin
@@ -421,8 +455,9 @@ class Batch(ABC):
         direct = self._backend.direct
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and (computed_s := direct.layers(self.peers, pipeline, asked)) is not None:
+            self.tokens = self._tokens() if asked.sampled else ()
             self._note_stages(pipeline, computed_s)
-            return None
+            return
         hidden = self._input_embeddings() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
             for one, own in zip(lengths, torch.split(hidden, [one.rows for one in asked.sequences]), strict=True):
@@ -430,10 +465,10 @@ class Batch(ABC):
         call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
         done: RangeOutput = self.peers.wait(call)
-        self._put(done.hidden, list(asked.wanted))
+        self._put(done.hidden, slice(0, asked.size) if len(asked.wanted) == asked.size else list(asked.wanted))
+        self.tokens = done.tokens
         self._chosen()[moe] = done.chosen
         self._note_stages(pipeline, done.computed_s)
-        return done.logits
 
     def _note_stages(self, pipeline: Pipeline, computed_s: Sequence[float]) -> None:
         if self.stages_s is None or not computed_s:
@@ -462,9 +497,10 @@ class Batch(ABC):
         if held is None and chosen.item(chosen.argmin()) >= 0:
             calls = chosen.size // len(counters)
             away = len(self._away) * chosen.shape[2]
-            for stats in counters:
-                stats.expert_calls_local += calls - away
-                stats.expert_calls_remote += away
+            for _, same in groupby(counters, id):
+                stats, *others = same
+                stats.expert_calls_local += (1 + len(others)) * (calls - away)
+                stats.expert_calls_remote += (1 + len(others)) * away
         else:
             called = chosen >= 0
             held = called.copy() if held is None else held

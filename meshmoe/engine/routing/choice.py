@@ -296,7 +296,7 @@ def _rows(table: RouteTable, needs: Needs, history: History, loads: Loads, avoid
     rows = {route: row(route, route) for route in offers or [table.usual]}
     viable = {route: offer for route, offer in offers.items() if rows[route].is_viable}
     if viable and len(offers) > 1:
-        for route, (cost_s, cached) in _costs(_with_heads(viable, table, loads), table, needs, history, loads).items():
+        for route, (cost_s, cached) in _costs(viable, table, needs, history, loads).items():
             rows[route] = rows[route]._replace(cost_s=cost_s, cached_tokens=cached)
     overflow = [row(table.usual, route) for route in table.overflow]
     intact = (one._replace(condition=_Condition.OVERFLOW) for one in overflow if one.condition is _Condition.INTACT)
@@ -337,17 +337,6 @@ def _costs(
         return ROUTE_CHANGE_S + copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
 
     return {route: (cost_s(route), before.cached_tokens) for route in offers}
-
-
-def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads) -> dict[Route, RouteOffer]:
-    """Slow this node's own route down by the output heads that it computes for the others."""
-    if () not in offers:
-        return offers
-    heads = sum(
-        bool(route) and load.requests > table.remote_head_rows.get(route, 0) for route, load in loads.queues.items()
-    )
-    speed, others = offers[()]
-    return offers | {(): RouteOffer(speed._replace(token_s=speed.token_s + heads * table.head_s), others)}
 
 
 def _reason(best: _Row, usual: _Row, loads: Loads) -> Reason:

@@ -39,8 +39,7 @@ class RouteTable:
         costs: The predicted stages of each planned route that uses a peer.
         chunk_rows: If this node is a planned route, a function from a prompt's uncached tokens to its chunks' size.
         compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
-        remote_head_rows: For spare routes, the most rows of a step for which their last node computes the output head.
-        head_s: The time that this node takes for the output head of a decode step.
+        home_heads: The routes whose last node is too slow for the output head, so that this node computes it.
         prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
         response_tokens: The expected length of a response.
         peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
@@ -60,8 +59,7 @@ class RouteTable:
     costs: Mapping[Route, PipelineCosts] = field(default_factory=dict)
     chunk_rows: Callable[[int], int] | None = None
     compute_bound: Collection[Route] = ()
-    remote_head_rows: Mapping[Route, int] = field(default_factory=dict)
-    head_s: float = 0.0
+    home_heads: Collection[Route] = ()
     prefill_token_s: float = 0.01
     response_tokens: float = RESPONSE_TOKENS
     peer_tokens_max: Mapping[NodeId, int] = field(default_factory=dict)

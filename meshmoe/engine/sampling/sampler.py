@@ -1,7 +1,9 @@
 """The sampler, which picks the next token from a row of logits.
 
 Sampling is deterministic: the same logits, seed and position in the output give the same token, regardless of other
-requests, of earlier draws and of the machine. It runs on the CPU, also where a GPU computes the logits.
+requests, of earlier draws and of the machine. So a request only says how to sample (`Sampler.describe`), and the token
+is drawn wherever the output head is computed: on a GPU, or on the last node of a pipeline. Logits come to the sampler
+only for a grammar and for log probabilities.
 
 The steps run in the usual order: grammar mask, logit bias, the model's suppressed tokens, repetition penalty, frequency
 and presence penalties, temperature, top-k, top-p, min-p. Reported log probabilities come from the unmodified logits.
@@ -25,8 +27,7 @@ import math
 import secrets
 from array import array
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
-from ctypes import addressof
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -38,12 +39,18 @@ from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.request_limits import LOGIT_BIAS_MAX, STOP_STRINGS_MAX
 from meshmoe.engine.generation import TEMPERATURE_MIN, SamplingParams
 from meshmoe.engine.sampling.grammar import Constraint
-from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
+from meshmoe.native.library import SamplingTable, locked_library
 
 _LOGPROBS_MAX = 20
 """Maximum number of top tokens reported with a sampled one, as in OpenAI's API."""
 
 _NO_MEMORY = -2
+
+_ADJUSTMENT = np.dtype([("token", "<i4"), ("bias", "<f4"), ("factor", "<f4"), ("penalty", "<f4")])
+"""The C struct ``Adjustment``."""
+
+type Prediction = Tensor | int
+"""What a pass gives for a row: its ``[V]`` logits, or the token that it has sampled. A negative one is an error."""
 
 
 class Choice(NamedTuple):
@@ -69,7 +76,6 @@ class Sampler:
         constraint: The grammar that restricts the next token, if any.
         never: Tokens that the model's generation config suppresses.
         never_first: Tokens that it suppresses at the start of the output.
-        threads: A thread pool that samples a batch of requests. None uses only this thread.
     """
 
     def __init__(
@@ -79,7 +85,6 @@ class Sampler:
         constraint: Constraint | None = None,
         never: Sequence[int] = (),
         never_first: Sequence[int] = (),
-        threads: ThreadPool | None = None,
     ) -> None:
         self._params = params
         self._constraint = constraint
@@ -98,8 +103,8 @@ class Sampler:
             params.logit_bias or never or never_first or self._counted or params.repetition_penalty != 1
         )
         temperature = params.temperature if params.temperature >= TEMPERATURE_MIN else 0.0
-        self._table = SamplingTable(self._key, params.top_p, params.min_p, temperature, min(params.top_k, 1 << 30))
-        self._threads = threads or ThreadPool(1)
+        top_k = min(params.top_k, 1 << 30)
+        self._table = SamplingTable(self._key, 0, params.top_p, params.min_p, temperature, top_k)
         self._scratch: Tensor | None = None
         """A reused buffer for adjusted logits, because faulting in a new one would take longer than sampling."""
         self._place = 0
@@ -110,51 +115,44 @@ class Sampler:
         """Whether the grammar allows no further tokens."""
         return self._constraint is not None and self._constraint.complete
 
-    @staticmethod
-    def sample_batch(samplers: Sequence[Sampler], logits: Sequence[Tensor]) -> list[int]:
-        """Draw the next token of several requests in parallel. Pass each result to `choose` as ``drawn``.
+    @property
+    def needs_logits(self) -> bool:
+        """Whether `choose` needs the logits, so that no pass can sample for it."""
+        return self._constraint is not None or self._params.logprobs is not None
 
-        A negative result means that `choose` must draw the token itself.
+    def describe(self, ahead: Sequence[int] = ()) -> bytes:
+        """Return how to sample the token after the unverified tokens ``ahead``, as the C struct ``Sampling``."""
+        return self._described(ahead, self._suppressed(ahead))
 
-        Args:
-            samplers: The requests' samplers, which share one thread pool.
-            logits: ``[V]`` float32 for each request. They are not modified.
-        """
-        if len(samplers) == 1:
-            return [-1]
-        pairs = zip(samplers, logits, strict=True)
-        entered = {addressof(one._table): one._enter(row, ()) for one, row in pairs if one._constraint is None}
-        tables = array("Q", entered)
-        locked_library().meshmoe_sample_rows(samplers[0]._threads.address, *tables.buffer_info())
-        return [one._table.token if one._constraint is None else -1 for one in samplers]
-
-    def choose(self, logits: Tensor, drawn: int = -1) -> Choice:
-        """Sample the next token, and advance the sampler's state.
+    def choose(self, prediction: Prediction) -> Choice:
+        """Sample the next token unless a pass has done so, and advance the sampler's state.
 
         Args:
-            logits: ``[V]`` in any floating dtype. They are not modified.
-            drawn: The result of `sample_batch` for these logits, if it was called.
+            prediction: Logits in any floating dtype, which are not modified, or the token for `describe`.
 
         Raises:
             MeshmoeError: The logits are not finite, which a damaged checkpoint can cause.
         """
-        params = self._params
-        logits = logits if logits.dtype is torch.float32 else logits.float()
-        token_id = drawn
-        if token_id < 0:
-            token_id = self._winner(logits if self._constraint is None else self._constraint.allow(logits), ())
+        if not isinstance(prediction, Tensor):
+            self._advance(_checked(prediction))
+            return Choice(prediction, None, ())
+        logits = prediction.float().contiguous()
+        token_id = self._winner(logits, ()) if self._constraint is None else self._allowed(logits, self._constraint)
+        self._advance(token_id)
+        if self._params.logprobs is None:
+            return Choice(token_id, None, ())
+        return with_logprobs(token_id, logits, self._params.logprobs)
+
+    def _advance(self, token_id: int) -> None:
         self._place += 1
         if self._constraint is not None:
             self._constraint.accept(token_id)
-        if params.repetition_penalty != 1.0:
+        if self._params.repetition_penalty != 1.0:
             self._seen[token_id] = None
         if self._counted:
             self._counts[token_id] += 1
         if self._last is not None:
             self._last.append(token_id)
-        if params.logprobs is None:
-            return Choice(token_id, None, ())
-        return with_logprobs(token_id, logits.contiguous(), params.logprobs)
 
     def draft(self, logits: Tensor, ahead: Sequence[int]) -> tuple[int, float]:
         """Sample a draft token as `choose` would after the tokens ``ahead``, without changing the sampler's state.
@@ -177,44 +175,64 @@ class Sampler:
         table.place = self._place + len(ahead)
         return table
 
+    def _allowed(self, logits: Tensor, constraint: Constraint) -> int:
+        """Sample a token that a grammar allows. It may be a suppressed one if the grammar allows no other."""
+        scores = constraint.allow(logits)
+        suppressed = self._suppressed(())
+        if len(suppressed) and not np.delete(np.isfinite(scores.numpy()), suppressed).any():
+            suppressed = suppressed[:0]
+        return _sample(self._described((), suppressed), scores)
+
     def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
-        _scores = self._enter(logits, ahead)
-        return _checked(locked_library().meshmoe_sample(addressof(self._table)))
-
-    def _enter(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
-        """Fill in the C library's sampling table. Returns the scores, which must stay alive until the draw."""
-        scores = self._adjusted(logits, ahead) if self._adjusts else logits.contiguous()
-        table = self._table
-        table.logits = scores.data_ptr()
-        table.count = scores.numel()
-        table.place = self._place + len(ahead)
-        return scores
-
-    def _adjusted(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
-        """Apply logit bias, token suppression and penalties to a copy of the logits."""
+        if not self._adjusts:
+            return _sample(self.describe(ahead), logits)
         if self._scratch is None or self._scratch.shape != logits.shape:
             self._scratch = torch.empty(logits.shape, dtype=torch.float32)
+        self._scratch.numpy()[:] = logits.numpy()  # Numpy, because torch would wake its threads.
+        return _sample(self.describe(ahead), self._scratch)
+
+    def _suppressed(self, ahead: Sequence[int]) -> NDArray[np.int64]:
+        return self._never if self._place or ahead else self._never_first
+
+    def _described(self, ahead: Sequence[int], suppressed: NDArray[np.int64]) -> bytes:
+        table = self.settings_after(ahead)
+        if not self._adjusts:
+            return bytes(table)
+        adjustments = self._adjustments(ahead, suppressed)
+        table.adjustments = len(adjustments)
+        return bytes(table) + adjustments.tobytes()
+
+    def _adjustments(self, ahead: Sequence[int], suppressed: NDArray[np.int64]) -> NDArray[np.void]:
+        """List what logit bias, token suppression and the penalties do to each token that they concern."""
         params = self._params
-        scores = self._scratch.numpy()  # Numpy, because torch would wake its threads.
-        scores[:] = logits.numpy()
-        scores[self._biased_ids] += self._biases
-        never = self._never if self._place or ahead else self._never_first
-        if len(never):
-            before = scores[never]
-            scores[never] = -math.inf
-            if self._constraint is not None and not np.isfinite(scores).any():
-                scores[never] = before
         if self._last is not None:
             counts = Counter(deque([*self._last, *ahead], params.penalty_tokens))
-            seen = list(counts)
+            seen: Collection[int] = counts
         else:
             counts = self._counts + Counter(ahead) if ahead else self._counts
-            seen = list(self._seen | dict.fromkeys(ahead) if ahead else self._seen)
-        if seen and params.repetition_penalty != 1.0:
-            apply_repetition_penalty(scores, seen, params.repetition_penalty)
-        if self._counted:
-            apply_frequency_penalties(scores, counts, params)
-        return self._scratch
+            seen = self._seen | dict.fromkeys(ahead) if ahead else self._seen
+        repeated = _ids(seen if params.repetition_penalty != 1.0 else ())
+        counted = _ids(counts if self._counted else ())
+        times = _ids(counts.values() if self._counted else ())
+        ids = np.unique(np.concatenate([self._biased_ids, suppressed, repeated, counted]))
+        found = np.zeros(len(ids), _ADJUSTMENT)
+        found["token"] = ids
+        found["bias"][ids.searchsorted(self._biased_ids)] = self._biases
+        found["bias"][ids.searchsorted(suppressed)] = -math.inf
+        found["factor"] = 1.0
+        found["factor"][ids.searchsorted(repeated)] = params.repetition_penalty
+        # OpenAI's API defines these two.
+        found["penalty"][ids.searchsorted(counted)] = times * params.frequency_penalty + params.presence_penalty
+        return found
+
+
+def _ids(numbers: Collection[int]) -> NDArray[np.int64]:
+    return np.fromiter(numbers, np.int64, len(numbers))
+
+
+def _sample(sampling: bytes, scores: Tensor) -> int:
+    """Sample from contiguous float32 scores, which the adjustments of ``sampling`` change in place."""
+    return _checked(locked_library().meshmoe_sample(sampling, scores.data_ptr(), scores.numel()))
 
 
 def _checked(result: int) -> int:
@@ -238,21 +256,6 @@ def with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
     arguments = logits.data_ptr(), len(values), *tokens.buffer_info(), logprobs.buffer_info()[0]
     _checked(locked_library().meshmoe_logprobs(*arguments))
     return Choice(token_id, logprobs[0], tuple(zip(ids[1:], logprobs[1:], strict=True)))
-
-
-def apply_repetition_penalty(scores: NDArray[np.float32], seen: list[int], penalty: float) -> None:
-    """Divide the positive and multiply the negative ``[V]`` scores of the distinct ``seen`` tokens by ``penalty``."""
-    ids = np.fromiter(seen, np.int64, len(seen))
-    factor = np.float32(penalty)
-    values = scores[ids]
-    with np.errstate(over="ignore"):  # A token masked with the lowest float may overflow to -inf, and stays masked.
-        scores[ids] = np.where(values < 0, values * factor, values / factor)
-
-
-def apply_frequency_penalties(scores: NDArray[np.float32], counts: Mapping[int, int], params: SamplingParams) -> None:
-    """Subtract the frequency and presence penalties, as OpenAI's API defines them, from ``[V]`` scores."""
-    ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))
-    scores[ids] -= (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
 
 
 def check_params(params: SamplingParams, vocabulary: int) -> None:

@@ -23,7 +23,6 @@ from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.sampling.scoring import PromptScores
-from meshmoe.native.library import ThreadPool
 
 EVENTS_A_TOKEN_MAX = 2
 """Maximum number of events that `TokenEmitter.take` returns for one token."""
@@ -52,10 +51,9 @@ class TokenEmitter:
         stats: GenerationStats,
         admitted_at: float,
         clock: Callable[[], float] = perf_counter,
-        threads: ThreadPool | None = None,
     ) -> None:
         self.ids = ids_with_image_digests(asked)
-        self.sampler = Sampler(asked.sampling, asked.prompt_ids, constraint, *model.never, threads)
+        self.sampler = Sampler(asked.sampling, asked.prompt_ids, constraint, *model.never)
         self.room = tokens_max
         own_ends = frozenset() if asked.sampling.ignore_eos else model.eos_ids
         self.ends = own_ends.union(asked.sampling.stop_token_ids)

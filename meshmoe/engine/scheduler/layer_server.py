@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
+from itertools import chain, repeat
 from time import perf_counter
 
 import trio
@@ -19,12 +20,12 @@ from meshmoe.core.errors import OverloadedError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.backends.batch import Batch
+from meshmoe.engine.backends.batch import Batch, Wanted
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, KvSequence, Row
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import LOGITS_ROWS_MAX, PeerStep, PipelineError, RangeOutput
+from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences, SequenceKey
@@ -242,17 +243,14 @@ class LayerServer:
     def _forward(self, batch: Batch, entered: list[tuple[PeerStep, list[KvSequence]]]) -> None:
         first = entered[0][0]
         rows = list[Row]()
+        hidden_rows = list[int]()
         for step, sequences in entered:
-            stats = GenerationStats()
-            tokens = step.rows.tokens or [0] * step.rows.size
-            parts = zip(step.rows.sequences, sequences, strict=True)
-            owners = [sequence for part, sequence in parts for _ in range(part.rows)]
-            with_logits = set(self._rows_with_logits(step))
-            for at, (sequence, token) in enumerate(zip(owners, tokens, strict=True)):
-                rows.append(Row(sequence, token, stats, decode=step.rows.decode, logits=at in with_logits))
+            hidden_rows += map(len(rows).__add__, step.rows.wanted)
+            rows += _rows_of(step.rows, sequences)
+        wanted = Wanted(b"".join(step.rows.sampling for step, _ in entered), hidden_rows)
         try:
             hidden = [step.hidden for step, _ in entered if step.hidden is not None]
-            done = batch.compute_layers(rows, first.begin, first.end, hidden)
+            done = batch.compute_layers(rows, first.begin, first.end, hidden, wanted)
             # Once it has the answer, the home node may ask for these blocks, and recomputes those that it misses.
             for _, sequences in entered:
                 for sequence in sequences:
@@ -272,19 +270,30 @@ class LayerServer:
             return
         computed_s = [batch.computed_s + batch.peers.waited_s] if len(entered) == 1 else []
         mine = slice(0)
-        my_logits = slice(0)
+        my_hidden = slice(0)
+        my_tokens = slice(0)
         for step, _ in entered:
-            mine = slice(mine.stop, mine.stop + step.rows.size)
-            my_logits = slice(my_logits.stop, my_logits.stop + sum(row.logits for row in rows[mine]))
-            logits = None if done.logits is None or my_logits.start == my_logits.stop else done.logits[my_logits]
-            step.answer(RangeOutput(done.hidden[mine], done.chosen[:, mine], logits=logits, computed_s=computed_s))
+            mine = _following(mine, step.rows.size)
+            my_hidden = _following(my_hidden, len(step.rows.wanted))
+            my_tokens = _following(my_tokens, len(step.rows.sampled))
+            tokens = done.tokens[my_tokens]
+            step.answer(RangeOutput(done.hidden[my_hidden], done.chosen[:, mine], tokens=tokens, computed_s=computed_s))
 
-    def _rows_with_logits(self, step: PeerStep) -> Sequence[int]:
-        """Return the rows for which this node computes the output head. On a GPU, that would displace experts."""
-        backend = self._backend
-        is_able = backend.is_batch_invariant and backend.gpu is None and step.end == len(backend.sizes.moe)
-        is_asked = step.rows.wants_logits and len(step.rows.wanted) <= LOGITS_ROWS_MAX
-        return step.rows.wanted if is_able and is_asked else ()
+
+def _following(part: slice, size: int) -> slice:
+    return slice(part.stop, part.stop + size)
+
+
+def _rows_of(asked: PassRows, sequences: Sequence[KvSequence]) -> list[Row]:
+    """Return the rows of a peer's step. There is no Python call per row, because a GPU waits meanwhile."""
+    parts = zip(sequences, asked.sequences, strict=True)
+    owners = chain.from_iterable(repeat(sequence, part.rows) for sequence, part in parts)
+    alike = map(repeat, (GenerationStats(), asked.decode, False, None, 0))
+    fields = zip(owners, asked.tokens or repeat(0), *alike, strict=False)
+    rows = list(map(tuple.__new__, repeat(Row), fields))
+    for at in asked.sampled:
+        rows[at] = rows[at]._replace(logits=True)
+    return rows
 
 
 def _keys(step: PeerStep) -> list[SequenceKey]:

@@ -31,7 +31,7 @@ from meshmoe.engine.routing.choice import Choice as RouteChoice
 from meshmoe.engine.routing.choice import Stages
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.sampling.grammar import Constraint
-from meshmoe.engine.sampling.sampler import Choice
+from meshmoe.engine.sampling.sampler import Choice, Prediction
 from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, TokenEmitter
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
@@ -93,7 +93,7 @@ class Request:
         """Set up a validated request. ``tokens_max`` must fit the context with the prompt."""
         self.stats = stats or GenerationStats()
         self.events = events
-        self.emitter = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
+        self.emitter = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock)
         self.arrived_s = perf_counter()
         self.running = False
         self.steps_in_flight = 0
@@ -395,6 +395,16 @@ class Request:
             self._drafts = self.drafter.draft(ids, lengths, beside, min(most, self._draft_room()))
         return [Row(self.sequence, token, self.stats) for token in (ids[-1], *self._drafts)]
 
+    def sampling(self, rows: Sequence[Row]) -> bytes | None:
+        """Return how to sample those of its step's ``rows`` that ask for logits, or None if it needs the logits."""
+        sampler = self.emitter.sampler
+        if not rows[-1].logits:
+            return b""
+        if sampler.needs_logits or self.unscored_rows:
+            return None
+        drafts = self._drafts if rows[-1].decode else []
+        return b"".join([sampler.describe(drafts[:count]) for count in range(len(drafts) + 1)])
+
     def _draft_room(self) -> int:
         """Return how many unverified tokens may follow the last one."""
         room = min(self.emitter.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
@@ -404,11 +414,11 @@ class Request:
 
     # -- the output of a step ----------------------------------------------------------------------------------------
 
-    def prefilled(self, logits: Sequence[Tensor], hidden: Tensor | None) -> list[GenerationEvent]:
+    def prefilled(self, predictions: Sequence[Prediction], hidden: Tensor | None) -> list[GenerationEvent]:
         """Handle the output of a prefill chunk, and return the events for the client.
 
         Args:
-            logits: A ``[vocabulary]`` tensor for each row that is scored or ends the prompt.
+            predictions: One for each row that is scored or ends the prompt.
             hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
         self._publish()
@@ -419,25 +429,26 @@ class Request:
             return []
         if hidden is not None:
             self._note_hidden(hidden)
+        logits = [one for one in predictions if isinstance(one, Tensor)]
         if logits and self.emitter.scores is not None:
             self.emitter.scores.add(self.sequence.length - len(logits), logits)
-        if logits and self.sequence.length == len(self.emitter.ids):
+        if predictions and self.sequence.length == len(self.emitter.ids):
             self._alone = False
             self.sequence.archive()
             if not self.emitter.room:
                 return [self.emitter.finish_without_tokens()]
-            return self._write([self.emitter.sampler.choose(logits[-1])])
+            return self._write([self.emitter.sampler.choose(predictions[-1])])
         if not self._asked.progress or self.stats.completion_tokens:
             return []
         read = self.sequence.length
         total = len(self.emitter.ids)
         return [PromptProgressEvent(read=read, total=total, shared=self.stats.shared_tokens)]
 
-    def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None) -> list[GenerationEvent]:
+    def decoded(self, predictions: Sequence[Prediction], hidden: Tensor | None) -> list[GenerationEvent]:
         """Sample from the output of `decode_rows`, roll back rejected drafts, and return the events for the client.
 
         Args:
-            logits: A ``[vocabulary]`` tensor for each of the n rows.
+            predictions: One for each of the n rows.
             hidden: ``[n, H]``, their final hidden states, or None.
         """
         emitter = self.emitter
@@ -445,12 +456,12 @@ class Request:
         events: list[GenerationEvent] = []
         count = 0
         # Each token is emitted before the next is sampled, so a response ends exactly where it would without drafts.
-        for count, row in enumerate(logits, 1):
+        for count, row in enumerate(predictions, 1):
             choice = emitter.sampler.choose(row)
             events += emitter.take(choice, last=True)
             if emitter.finished or count > len(drafts) or choice.token_id != drafts[count - 1]:
                 break
-        self.sequence.truncate(self.sequence.length + count - len(logits))
+        self.sequence.truncate(self.sequence.length + count - len(predictions))
         stats = self.stats
         if hidden is not None:
             self._note_hidden(hidden[:count])

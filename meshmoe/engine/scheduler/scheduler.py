@@ -22,9 +22,10 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import accumulate, chain, islice
+from operator import attrgetter
 from time import perf_counter
 from typing import NamedTuple
 
@@ -34,7 +35,7 @@ from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.backends.batch import Batch
+from meshmoe.engine.backends.batch import Batch, Wanted
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.fair_queue import position_among
 from meshmoe.engine.generation import GenerationEvent
@@ -43,7 +44,7 @@ from meshmoe.engine.pipeline.times import StepTime
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
-from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.sampling.sampler import Choice, Prediction
 from meshmoe.engine.scheduler.block_account import BlockAccount, draft_room
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
@@ -66,6 +67,8 @@ _WORKERS_MAX = 64
 _POLL_S = 0.2
 """The interval at which the scheduler looks for work that no event announces: held responses and new routes."""
 
+_ASKS_FOR_LOGITS = attrgetter("logits")
+
 _log = logging.getLogger(__name__)
 
 
@@ -75,13 +78,13 @@ class _Output(NamedTuple):
     Attributes:
         step: The step, or the part of it, that was computed.
         time: What it has taken so far.
-        logits: For each request, the logits of the rows that asked for them; see `Batch.execute`.
+        predictions: For each request, those of the rows that asked for logits; see `Batch.execute`.
         hidden: For each request, ``[n, H]`` final hidden states of its last n rows. None if no MTP layer needs them.
     """
 
     step: ScheduledStep
     time: StepTime
-    logits: Sequence[Sequence[Tensor]]
+    predictions: Sequence[Sequence[Prediction]]
     hidden: Sequence[Tensor | None]
 
 
@@ -257,9 +260,13 @@ class Scheduler:
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
             self._compute.job_loop.flush()
         batch.alone = any(request.bypasses_group for request in requests)
-        batch.wants_all_hidden = any(request.drafter.reads_prompt for request in requests)
         position = requests[0].sequence.reading if step.chunks else None
-        found = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
+        predicted = [sum(map(_ASKS_FOR_LOGITS, own)) if own[-1].logits else 0 for own in rows]
+        noted = _rows_for_drafters(requests, counts, predicted)
+        ends = list(accumulate(counts))
+        hidden_rows = [row for end, count in zip(ends, noted, strict=True) for row in range(end - count, end)]
+        wanted = Wanted(_joined(map(Request.sampling, requests, rows)), hidden_rows)
+        logits = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers, wanted)
         self.stalls.passes += 1
         time = StepTime(
             rows=sum(counts),
@@ -271,21 +278,12 @@ class Scheduler:
             beside=step.beside,
             bypasses_group=batch.alone,
         )
-        logits = []
-        at = 0
-        for own in rows:
-            wanted = sum(row.logits for row in own) if own[-1].logits else 0
-            logits.append(found[at : at + wanted])
-            at += wanted
+        found = iter(logits or batch.tokens)
+        predictions = [list(islice(found, count)) for count in predicted]
         if not step.chunks:
             self._draft_lengths.advance(time.computed_s + time.waited_s)
-        if not any(request.drafter.wants_hidden for request in requests):
-            return _Output(step, time, logits, [None] * len(requests))
-        hidden = torch.split(batch.outcome(), counts)
-        if not batch.wants_all_hidden and pipelines and pipelines[-1][-1].end == len(self._backend.sizes.moe):
-            # The peer with the last layer has returned only the rows that need logits.
-            hidden = tuple(own[len(own) - len(of) :] for own, of in zip(hidden, logits, strict=True))
-        return _Output(step, time, logits, hidden)
+        hidden = torch.split(batch.outcome(), noted) if hidden_rows else [None] * len(requests)
+        return _Output(step, time, predictions, hidden)
 
     def _decode_rows(self, requests: Sequence[Request]) -> list[list[Row]]:
         """Return each request's last token, followed by the drafts for which the step and the KV cache have room."""
@@ -307,9 +305,9 @@ class Scheduler:
     def _postprocess(self, output: _Output) -> None:
         """Sample tokens, and send their events to the clients."""
         if output.step.chunks:
-            self._write(output, lambda request, at: request.prefilled(output.logits[at], output.hidden[at]))
+            self._write(output, lambda request, at: request.prefilled(output.predictions[at], output.hidden[at]))
         else:
-            self._write(output, lambda request, at: request.decoded(output.logits[at], output.hidden[at]))
+            self._write(output, lambda request, at: request.decoded(output.predictions[at], output.hidden[at]))
 
     def _write(self, output: _Output, write: Callable[[Request, int], list[GenerationEvent]], passes: int = 1) -> None:
         """Collect each request's events from ``write``, queue them for the trio thread, and record the step's time."""
@@ -347,11 +345,14 @@ class Scheduler:
         most = min(_MULTI_STEP_TOKENS_MAX, *(request.multi_step_max for request in requests))
         last_s = output.time.began_s + MULTI_STEP_S - batch.computed_s
 
-        def choose(logits: Sequence[Tensor]) -> list[int]:
+        def sampling() -> bytes:
+            return _joined(None if sampler.needs_logits else sampler.describe() for sampler in samplers)
+
+        def choose(predictions: Sequence[Prediction]) -> list[int]:
             tokens = []
-            for at, drawn in enumerate(Sampler.sample_batch(samplers, logits)):
+            for at, prediction in enumerate(predictions):
                 try:
-                    choice = samplers[at].choose(logits[at], drawn)
+                    choice = samplers[at].choose(prediction)
                 except Exception as error:
                     requests[at].failure = error
                     continue
@@ -362,7 +363,7 @@ class Scheduler:
             return [] if ended or self._arrivals or job_loop.wanted or perf_counter() > last_s else tokens
 
         try:
-            batch.decode_multi_step(choose)
+            batch.decode_multi_step(choose, sampling)
         finally:  # The samplers have advanced, even if the last pass failed.
             self._write(output, lambda request, at: request.multi_stepped(chosen[at]), len(chosen[0]) or 1)
 
@@ -525,6 +526,23 @@ class Scheduler:
                     self._steps.queues.clear()
                 self._requests.clear()
                 self._arrivals.clear()
+
+
+def _rows_for_drafters(requests: Sequence[Request], counts: Sequence[int], predicted: Sequence[int]) -> list[int]:
+    """Return how many of each request's last rows must give their final hidden states, of ``counts`` in all."""
+    if not any(request.drafter.wants_hidden for request in requests):
+        return [0] * len(requests)
+    return list(counts if any(request.drafter.reads_prompt for request in requests) else predicted)
+
+
+def _joined(samplings: Iterable[bytes | None]) -> bytes:
+    """Return a step's `Wanted.sampling`. If any of its requests needs logits, all get them."""
+    parts = []
+    for sampling in samplings:
+        if sampling is None:
+            return b""
+        parts.append(sampling)
+    return b"".join(parts)
 
 
 def _discard(requests: Sequence[Request]) -> None:

@@ -26,12 +26,21 @@ _BURST_ROWS = 8
 _UNFIT_FACTOR = 100
 """Makes a layer so slow on a node that cannot compute it alone that no balanced route has it there."""
 
+_HEAD_SLOWER_MAX = 2.0
+"""A last node that takes up to so many times as long for the head still saves the home node a pass. Above it, as for a
+CPU behind a GPU, hidden states return instead of tokens."""
+
 _SHARE_MIN = 0.05
 """The least share of a small step's time that is predicted to be fixed, and of a large one's to depend on its rows."""
 
 _UNPACK_SHARE = 0.7
 """A CPU unpacks a layer's experts once per chunk, which takes at least this share of the time to read them. A lower
 value makes a pipeline try chunks of a few dozen rows, which take twice as long per row."""
+
+
+def head_node(mesh: MeshCosts, home: int, last: int) -> int:
+    """Return the node that computes the output head of a route: its last, unless that is far slower than its home."""
+    return home if mesh.head_s[last] > _HEAD_SLOWER_MAX * mesh.head_s[home] else last
 
 
 class StagePrices:
@@ -63,7 +72,7 @@ class StagePrices:
         home = self._home
         row_s = self._by_node(route, self._row_s)
         fixed_s = self._by_node(route, self._layer_s) - row_s
-        last = route[-1]
+        last = head_node(mesh, home, int(route[-1]))
         fixed_s[last] += self._costs.head_s[last] - self._head_row_s[last]
         row_s[last] += self._head_row_s[last]
         places = [home, *route.tolist(), home]

@@ -28,21 +28,13 @@ from meshmoe.mesh.placement.cost.paging import miss_times
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.mesh.placement.cost.routing import choose_route, time_of
 from meshmoe.mesh.placement.cost.token_time import LayerCosts, layer_costs
-from meshmoe.mesh.placement.cuts import StagePrices
+from meshmoe.mesh.placement.cuts import StagePrices, head_node
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.routes.balance import MOVED_SHARE_MAX, RouteSpeed
 from meshmoe.routes.stages import CPU_CHUNK_ROWS_MAX, PipelineCosts
 
 _SPARE_ROUTES_MAX = 7
 """The home node samples and streams every token, which limits what further routes would add."""
-
-_LOGIT_BYTES = 4
-
-_HEAD_ROWS_MAX = 16
-"""A peer returns logits for no more rows."""
-
-_WITHOUT_RELAY_S = 1e-3
-"""About what a decode step takes longer through Python. The relay carries no logits."""
 
 _GROUP_PREFILL_SLOWER = 1.25
 """A group prefills this much more slowly than predicted, because all members wait for the slowest at each exchange. A
@@ -141,11 +133,10 @@ class Router:
         fallback: The route of the decode steps without this node's own group; empty if it has none to bypass.
         prefill_bypasses_group: Whether the route for long prompts bypasses that group.
         prefill_decodes_slowly: Whether that route is far slower than the usual one in decode steps.
-        head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
         costs: The stages of all routes that use a peer.
         compute_bound: The routes whose chunks wait only for CPUs.
-        remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
+        home_heads: The routes that end on a peer, but for which this node computes the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
         overflow: Routes for sequences that are too long for the usual one, from the fastest to the largest.
     """
@@ -165,11 +156,10 @@ class Router:
         self.fallback: tuple[NodeId, ...] = ()
         self.prefill_bypasses_group = False
         self.prefill_decodes_slowly = True
-        self.head_s = 0.0
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
         self.costs: dict[tuple[NodeId, ...], PipelineCosts] = {}
-        self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
+        self.home_heads: set[tuple[NodeId, ...]] = set()
         self.gpu_shares: tuple[float, ...] = ()
         self.overflow: list[tuple[NodeId, ...]] = []
 
@@ -209,7 +199,7 @@ class Router:
         self.routes = Routes(
             decode=decode,
             prefill=prefill,
-            token_s=float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s),
+            token_s=self._token_s(mesh, usual, route),
             paging=frozenset(mesh.nodes[node] for node in np.flatnonzero(waits_s)),
         )
         return self.routes
@@ -286,9 +276,8 @@ class Router:
             for nodes, own in prices.items()
             if set(nodes) != {self._node}
         }
-        _, *spares = speeds | self.ungrouped_speeds
-        self.remote_head_rows = {nodes: _remote_head_rows(mesh, self._node, nodes[-1]) for nodes in spares}
-        self.head_s = float(mesh.head_s[home])
+        lasts = {nodes: mesh.nodes.index(nodes[-1]) for nodes in prices}
+        self.home_heads = {nodes for nodes, last in lasts.items() if head_node(mesh, home, last) != last}
         there_s = self._token_s(mesh, for_prompt, self._places(mesh, for_prompts))
         self.prefill_decodes_slowly = there_s > _DECODES_SLOWLY * self._token_s(mesh, usual, route)
 
@@ -395,7 +384,8 @@ class Router:
 
     def _token_s(self, mesh: MeshCosts, prices: _Prices, route: Ints) -> float:
         home = mesh.nodes.index(self._node)
-        return float(prices.layers.head_s[home]) + time_of(route, home, mesh.hop_s, prices.layer_s)
+        head_s = float(prices.layers.head_s[head_node(mesh, home, int(route[-1]))])
+        return head_s + time_of(route, home, mesh.hop_s, prices.layer_s)
 
     def _copy_s(self, mesh: MeshCosts, routes: Sequence[Sequence[NodeId]]) -> float:
         """Return the time to copy a token's KV cache between routes, over the slowest link between their nodes."""
@@ -493,24 +483,6 @@ def _caution(costs: LayerCosts, home: int, at: Ints) -> float:
     for members, layers in costs.groups:
         asks[layers] *= at[layers] != members[0]
     return _group_factor(costs, at) * (1 + (CALLS_SLOWER - 1) * float(asks.max()))
-
-
-def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:
-    """Return the most rows of a step for which a spare route's last node should compute the output head.
-
-    That frees the home node for the usual route, but the logits must cross the network. It pays while the spare route
-    loses less time than the home node gains. A node that has no memory for the whole trunk is not asked.
-    """
-    here = mesh.nodes.index(home)
-    there = mesh.nodes.index(last)
-    if here == there or mesh.has_gpu[there] or mesh.lacks_layers[there] or not mesh.model.vocabulary:
-        return 0
-    rows = np.arange(1, _HEAD_ROWS_MAX + 1)
-    # Beyond a few rows, multiplying takes longer than reading the head's weights.
-    head_s = np.maximum(mesh.head_s[:, None], mesh.model.head_bytes * mesh.prefill.byte_s[:, None] * rows)
-    sent_s = rows * _LOGIT_BYTES * mesh.model.vocabulary * mesh.byte_s[there, here]
-    lost_s = head_s[there] + sent_s + _WITHOUT_RELAY_S - head_s[here]
-    return int(np.cumprod(lost_s <= head_s[here]).sum())
 
 
 def _with_lacking_layers(mesh: MeshCosts, held: Mask, home: int) -> Mask:

@@ -15,7 +15,7 @@
  *     narrow.h              float weights with few rows and few outputs
  *     routing.h             the MoE router
  *     layer.h               norms, activations, and the sum of the experts' outputs
- *     drafts/               the input of an MTP layer or assistant, and the sampling of its tokens
+ *     tokens/               sampling, and the input of an MTP layer or assistant
  *     warp.h, platform.h    warp-level helpers, and CUDA's instructions
  *     vulkan/platform.h     the same primitives for Vulkan
  *     vulkan/matrix_units.h prefill's products with Vulkan's cooperative matrices
@@ -59,6 +59,7 @@ KERNEL(1024, give_row_, GpuGiving, give_row)
 KERNEL(768, add_narrow_, GpuJoin, add_narrow)
 KERNEL(256, cap_all_, GpuCap, cap_all)
 KERNEL(256, store_ring_, GpuRings, store_ring)
+KERNEL(256, convert_row_, GpuConversion, convert_row)
 #endif
 
 #if defined(DECODE_KERNELS)
@@ -124,10 +125,13 @@ KERNEL(256, clip_heads_, GpuRelative, clip_heads)
 #endif
 
 #if defined(DRAFT_KERNELS)
-#include "drafts/input.h"
-#include "drafts/sampling.h"
+#include "tokens/draft_input.h"
 KERNEL(512, begin_draft_, GpuDraftInput, begin_draft)
-KERNEL(1024, draw_draft_, GpuDraw, draw_draft)
+#endif
+
+#if defined(SAMPLING_KERNELS)
+#include "tokens/sampling.h"
+KERNEL(1024, draw_, GpuDraws, draw)
 #endif
 
 /* Kernels that handle matrices of several formats in one launch, as Q4_K_M needs. KINDS has a bit for each format. */

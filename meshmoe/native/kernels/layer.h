@@ -359,6 +359,24 @@ INLINE_FN void copy_words(const GpuCopies &all) {
         ((uint32_t *)copy.to)[at] = ((const uint32_t *)copy.from)[at];
     }
 }
+INLINE_FN void convert_row(const GpuConversion &c) {
+    float *floats = c.floats + (c.widens ? (int)blockIdx.x : c.rows[blockIdx.x]) * c.stride;
+    const int64_t first = (int64_t)blockIdx.x * c.n;
+    grid_dependency_wait();
+    launch_dependents();
+    for (int i = (int)threadIdx.x; i < c.stride; i += (int)blockDim.x) {
+        if (!c.widens && i < c.n) {
+            put_number(c.dtype, c.wire, first + i, rounded(c.dtype, floats[i]));
+        } else if (i >= c.n) {
+            floats[i] = 0;
+        } else if (c.dtype == F32) {
+            floats[i] = ((const float *)(const void *)c.wire)[first + i];
+        } else {
+            const uint16_t half = ((const uint16_t *)(const void *)c.wire)[first + i];
+            floats[i] = c.dtype == BF16 ? float_of((uint32_t)half << 16) : half_to_float(half);
+        }
+    }
+}
 INLINE_FN void scatter_row(const GpuScatter &s) {
     const int place = s.places[blockIdx.x];
     grid_dependency_wait();

@@ -10,38 +10,44 @@
 #include "thread_pool.h"
 #include <math.h>
 
-enum { SCORE_MIN = -80 };                                  /* a token with a lower score has no weight */
 enum { LOGITS_NOT_FINITE = -1, NO_MEMORY_TO_SAMPLE = -2 }; /* in place of a token */
 
+/* How to sample one token. Its Adjustments follow it, for distinct tokens. In a list, the next Sampling follows those. */
 typedef struct {
     uint64_t key;
+    uint64_t place; /* the token's index in the output */
     double top_p;
     double min_p;
     float temperature; /* 0 is greedy */
     int32_t top_k;
-    const float *logits;
-    uint64_t place; /* the token's index in the output */
-    int32_t count;  /* number of logits */
-    int32_t token;  /* the result */
+    int64_t adjustments;
 } Sampling;
 
-typedef struct {
-    const float *logits;
-    int count;
-    int tiles;
-    float *maxima; /* [tiles] */
-    float maximum;
-    float sharpness;   /* 1 / temperature */
-    float least_score; /* min-p excludes the tokens below it */
-    uint64_t stream;   /* identifies the random numbers of one seed and position */
-} Race;
-
-INLINE_FN float token_score(const Race *r, float logit) { return (logit - r->maximum) * r->sharpness; }
-/* An upper bound of exp(x) for x from -87 to 0, at most 6.3% too high. It is linear between powers of two (Schraudolph
- * 1999), and its offset has a margin for rounding errors. */
-INLINE_FN float rough_exp(float x) {
-    return float_of((uint32_t)(int32_t)(x * (0x1p23f * 1.44269504f) + 127.001f * 0x1p23f));
+static const Adjustment *adjustments_of(const Sampling *how) { return (const Adjustment *)(const void *)(how + 1); }
+static const Sampling *next_sampling(const Sampling *how) {
+    return (const Sampling *)(const void *)(adjustments_of(how) + how->adjustments);
 }
+/* Return whether some bytes from a peer are a list of exactly `rows` valid Samplings, for `count` logits each. */
+int meshmoe_is_sampling(const Sampling *how, int64_t bytes, int rows, int count) {
+    for (int row = 0; row < rows; row++, how = next_sampling(how)) {
+        bytes -= (int64_t)sizeof *how;
+        if (bytes < 0 || how->adjustments < 0 || how->adjustments > bytes / (int64_t)sizeof(Adjustment)) {
+            return 0;
+        }
+        bytes -= how->adjustments * (int64_t)sizeof(Adjustment);
+        const int has_temperature = !how->temperature || (how->temperature >= 1e-20f && how->temperature <= 1e20f);
+        if (!has_temperature || !(how->top_p > 0 && how->top_p <= 1) || !(how->min_p >= 0 && how->min_p <= 1)) {
+            return 0;
+        }
+        for (int64_t i = 0; i < how->adjustments; i++) {
+            if (adjustments_of(how)[i].token < 0 || adjustments_of(how)[i].token >= count) {
+                return 0;
+            }
+        }
+    }
+    return !bytes;
+}
+
 INLINE_FN int logit_tile_end(const Race *r, int tile) {
     return tile + 1 < r->tiles ? (tile + 1) * LOGIT_TILE : r->count;
 }
@@ -166,10 +172,9 @@ INLINE_FN float tile_sum(const float *x) {
 }
 /* Of the tokens with a logit of at least `least`, weigh those that rank before `end`, and the rest. */
 INLINE_FN TokenWeights weigh_tokens(const Race *r, float least, Rank end, const int roughly) {
-    const float negligible = -30; /* half a million tokens with this score weigh less than float32's rounding error */
     TokenWeights found = {0, 0};
     for (int tile = 0; tile < r->tiles; tile++) {
-        if (r->maxima[tile] < least || token_score(r, r->maxima[tile]) < negligible) {
+        if (!tile_has_weight(r, r->maxima[tile], least)) {
             continue;
         }
         float padded[LOGIT_TILE];
@@ -203,35 +208,17 @@ static int within_top_p(const Race *r, float least, Rank token, double top_p) {
 
 /* -- the race ------------------------------------------------------------------------------------------------------ */
 
-typedef struct {
-    float speed; /* weight / delay */
-    int token;
-} Runner;
-
-/* Return the fastest of `best` and of a tile's tokens that rank before `end`. Of equally fast tokens, the first wins. */
+/* Return the fastest of `best` and of a tile's tokens that rank before `end`. */
 static Runner race_tile(const Race *r, int tile, Rank end, Runner best) {
-    const float top_score = token_score(r, r->maxima[tile]);
-    if (r->maxima[tile] < end.logit || top_score < r->least_score) {
-        return best;
-    }
     const uint64_t bits = tile_bits(r->stream, tile);
-    if (uniform_of(bits) / LOGIT_TILE * best.speed > rough_exp(top_score)) {
+    if (!tile_may_win(r, r->maxima[tile], bits, end, best)) {
         return best;
     }
     const float shortest = shortest_delay(bits);
     const float least_score = fmaxf(r->least_score, log_of(shortest * best.speed) - 0.001f); /* that can still win */
     for (int token = tile * LOGIT_TILE, stop = logit_tile_end(r, tile); token < stop; token++) {
-        const float score = token_score(r, r->logits[token]);
-        if (score < least_score) {
-            continue;
-        }
-        const float u = added_delay(r->stream, bits, token);
-        if ((shortest + u) * best.speed > rough_exp(score) || !ranks_before(r->logits[token], token, end)) {
-            continue;
-        }
-        const float speed = exp_of(score) / (shortest + exponential_of(u));
-        if (speed > best.speed || (speed == best.speed && token < best.token)) {
-            best = (Runner){speed, token};
+        if (token_score(r, r->logits[token]) >= least_score) {
+            best = race_token(r, bits, shortest, (Rank){r->logits[token], token}, end, best);
         }
     }
     return best;
@@ -267,26 +254,40 @@ static int filtered_winner(Race *r, const Sampling *how, int likeliest) {
     }
 }
 
-/* Sample one token. Returns its id, or a negative error. */
-int meshmoe_sample(const Sampling *how) {
+static int sample_adjusted(const Sampling *how, const float *logits, int count) {
     Race r;
-    int token = begin_race(&r, how->logits, how->count);
+    int token = begin_race(&r, logits, count);
     if (token >= 0 && how->temperature) {
         token = filtered_winner(&r, how, token);
     }
     free(r.maxima);
     return token;
 }
-
-static void sample_some(void *what, int begin, int end) {
-    Sampling **rows = what;
-    for (int i = begin; i < end; i++) {
-        rows[i]->token = meshmoe_sample(rows[i]);
+/* Sample one token, after adjusting the logits in place. Returns its id, or a negative error. */
+int meshmoe_sample(const Sampling *how, float *logits, int count) {
+    for (const Adjustment *one = adjustments_of(how); one < adjustments_of(how) + how->adjustments; one++) {
+        logits[one->token] = adjusted(logits[one->token], *one);
     }
+    return sample_adjusted(how, logits, count);
 }
-/* Sample for several requests in parallel, since their logits do not fit in one core's cache. */
-void meshmoe_sample_rows(ThreadPool *threads, Sampling **rows, int count) {
-    parallel_for(threads, sample_some, rows, count);
+
+/* Rows of logits, each with its entry in a list of Samplings. */
+typedef struct {
+    const Sampling *list;
+    float *logits;
+    int64_t stride;
+    int count;
+    int32_t *tokens;
+} SampledRows;
+/* For parallel_for, since the logits of several rows do not fit in one core's cache. */
+static void sample_rows(void *what, int begin, int end) {
+    const SampledRows *rows = what;
+    const Sampling *how = rows->list;
+    for (int i = 0; i < end; i++, how = next_sampling(how)) {
+        if (i >= begin) {
+            rows->tokens[i] = meshmoe_sample(how, rows->logits + i * rows->stride, rows->count);
+        }
+    }
 }
 
 /* Compute the log probabilities of n tokens. Returns a negative error if it fails. */

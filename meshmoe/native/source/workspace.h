@@ -2,6 +2,7 @@
 #pragma once
 #include "group/exchange.h"
 #include "model.h"
+#include "sampling.h"
 #include "system.h"
 
 /* Float buffers have one row per row of the batch, padded to a multiple of 16 (a panel). */
@@ -17,6 +18,18 @@ typedef struct {
     int32_t moe_layers;
     const volatile int32_t *stop; /* if nonzero, return after the current layer */
     ThreadPool *threads;
+    /* Unless it is null, a pass turns the logits into tokens, and leaves `logits` undefined. It is a list with an entry
+     * for each row that wants logits. */
+    const Sampling *sampling;
+    int32_t *tokens; /* [those rows]: a token, or a negative error */
+    /* Hidden states in the model's dtype, as peers send them. A GPU copies and converts these instead of `x`. The next
+     * pass begins with `input`, which has all rows. The pass that reaches layer `result_at` stores the `result_rows` in
+     * `result`, and may leave `x` undefined. Each pointer is null once it has been used. */
+    const uint8_t *input;
+    uint8_t *result;
+    const int32_t *result_rows;
+    int32_t result_count;
+    int32_t result_at;
     /* Python does not read the remaining fields. */
     float *q;
     float *k;
@@ -53,7 +66,7 @@ typedef struct {
     EACH(rows) EACH(x) EACH(normed) EACH(outputs) EACH(weights) EACH(chosen) EACH(logits) EACH(q) EACH(k) \
     EACH(v) EACH(attn_out) EACH(sum) EACH(scores) EACH(q8) EACH(topk_indices) EACH(index_scores) EACH(gate) \
     EACH(up) EACH(activated_q8) EACH(expert_rows) EACH(low_rank) EACH(gates) EACH(decay) EACH(beta) \
-    EACH(latent_q) EACH(gathered_kv) EACH(spare) EACH(layer_inputs) EACH(streams)
+    EACH(latent_q) EACH(gathered_kv) EACH(spare) EACH(layer_inputs) EACH(streams) EACH(tokens)
 /* clang-format on */
 #define NAMED(name) BUFFER_##name,
 enum { BUFFERS(NAMED) BUFFER_COUNT };
@@ -115,6 +128,33 @@ static int all_finite(int dtype, const uint8_t *from, int64_t n) {
         wrong |= (halves[i] & exponent) == exponent;
     }
     return !wrong;
+}
+
+/* Return the number of floats per row between two layers. */
+static int between_width(const Model *m) {
+    if (m->sum_count) {
+        return m->hidden * m->sum_count;
+    }
+    return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
+}
+static int64_t wire_row_bytes(const Model *m) { return between_width(m) * (int64_t)float_bytes(m->dtype); }
+static float *between_layers(const Model *m, const Workspace *b, int row) {
+    return (m->sum_count || m->layers->streams ? b->streams : b->x) + row * padded(between_width(m));
+}
+/* Convert the `input` of a workspace, if it still has one. */
+void meshmoe_take_input(const Model *m, Workspace *b) {
+    for (int row = 0; b->input && row < b->count; row++) {
+        take_numbers(m->dtype, b->input + row * wire_row_bytes(m), between_width(m), between_layers(m, b, row));
+    }
+    b->input = 0;
+}
+/* Fill in the `result` of a workspace, unless a GPU has done so. */
+void meshmoe_give_result(const Model *m, Workspace *b) {
+    for (int i = 0; b->result && i < b->result_count; i++) {
+        const float *row = between_layers(m, b, b->result_rows[i]);
+        put_numbers(m->dtype, b->result + i * wire_row_bytes(m), row, between_width(m));
+    }
+    b->result = 0;
 }
 
 /* Grow a buffer to at least `bytes`, discarding its contents if it grows. Returns 0 if memory runs out. */
@@ -245,13 +285,16 @@ int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
     b->moe_layers = (int32_t)moe_layers;
     b->picks_known = 0;
     b->visit = 0;
+    b->sampling = 0;
+    b->input = 0;
+    b->result = 0;
 #define FLOATS_OF(name) RESERVE(b, name, 4 * r * most[BUFFER_##name])
     const int64_t width = most[BUFFER_gate];
     const int64_t q8_bytes = (int64_t)sizeof(Q8Block);
     return RESERVE(b, rows, 2 * r * (int64_t)sizeof(Row)) && RESERVE(b, x, 4 * r * hidden) &&
            RESERVE(b, normed, 4 * r * hidden) && RESERVE(b, sum, 4 * r * hidden) &&
            RESERVE(b, outputs, 4 * r * top_k * hidden) && RESERVE(b, weights, 4 * r * top_k) &&
-           RESERVE(b, chosen, 4 * (moe_layers ? moe_layers : 1) * r * top_k) &&
+           RESERVE(b, chosen, 4 * (moe_layers ? moe_layers : 1) * r * top_k) && RESERVE(b, tokens, 4 * logits) &&
            RESERVE(b, logits, 4 * logits * padded(m->head.outputs)) && RESERVE(b, gate, 4 * r * width) &&
            RESERVE(b, up, 4 * r * width) && RESERVE(b, activated_q8, q8_bytes * r * blocks_of((int)width)) &&
            RESERVE(b, q8, q8_bytes * r * most[BUFFER_q8]) && FLOATS_OF(q) && FLOATS_OF(k) && FLOATS_OF(v) &&

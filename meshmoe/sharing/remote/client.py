@@ -58,7 +58,7 @@ from meshmoe.network.transfers.calls import (
 from meshmoe.network.transfers.peer_times import PeerTimes, SpotChecks
 from meshmoe.sharing.remote.progress import ProgressWatch
 from meshmoe.transport.base import Parcel
-from meshmoe.transport.codec import Decoded, Frame
+from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import (
     CallCancel,
     CallFailed,
@@ -412,7 +412,8 @@ class Client:
             decode=rows.decode,
             wanted=list(rows.wanted),
             basis=self._calls.basis,
-            logits=rows.wants_logits,
+            sampled=tuple(rows.sampled),
+            sampling=rows.sampling,
         )
         tensor = None if hidden is None else pack_tensor(hidden)
 
@@ -436,10 +437,7 @@ class Client:
     def _size_bytes(self, rows: PassRows) -> int:
         """Return the most that a step sends over one link."""
         assert self._model is not None
-        size_bytes = rows.size * self._model.sizes.hidden * self._model.sizes.dtype.itemsize
-        if rows.wants_logits:
-            size_bytes += 4 * len(rows.wanted) * self._model.sizes.vocabulary
-        return size_bytes
+        return rows.size * self._model.sizes.hidden * self._model.sizes.dtype.itemsize
 
     def _answered(
         self,
@@ -485,7 +483,7 @@ class Client:
             raise PipelineError(f"{peer}: {message.reason}", forgotten=forgotten)
         layers = sum(at >= 0 for at in sizes.moe[pipeline[0].begin : pipeline[-1].end])
         count = rows.size
-        data, *further = decoded.payload if 1 <= len(decoded.payload) <= 1 + rows.wants_logits else [b""]
+        data = decoded.payload[0] if len(decoded.payload) == 1 else b""
         if len(data) != 2 * layers * count * sizes.top_k:
             raise WireError(f"{pipeline[-1].node} sent a routing table of the wrong size")
         chosen = np.frombuffer(data, np.int16).reshape(layers, count, sizes.top_k)
@@ -495,10 +493,14 @@ class Client:
             raise WireError(f"{pipeline[-1].node} sent an expert index that is out of range")
         if not isinstance(message, PipelineReply):
             raise WireError(f"{peer} sent a reply of the wrong kind")
+        tokens = message.tokens
+        native = self._model.native
+        if len(tokens) != len(rows.sampled) or (native is not None and max(tokens, default=0) >= native.logits):
+            raise WireError(f"{pipeline[-1].node} sent tokens that do not match the call")
         computed_s = [own_us / 1e6 for own_us in message.computed_us if len(message.computed_us) == len(pipeline)]
         if tensor is None and not rows.wanted:
             nothing = torch.empty(0, sizes.hidden, dtype=sizes.dtype)
-            return RangeOutput(nothing, chosen, logits=None, computed_s=computed_s)
+            return RangeOutput(nothing, chosen, tokens=tokens, computed_s=computed_s)
         if tensor is None or (tensor.header.rows, tensor.header.columns) != (len(rows.wanted), sizes.hidden):
             raise WireError(f"{pipeline[-1].node} sent hidden states of the wrong shape")
         if not is_of(tensor.header, sizes.dtype):
@@ -506,19 +508,7 @@ class Client:
         found = unpack_tensor(tensor)
         if not is_finite(found):
             raise WireError(f"{pipeline[-1].node} sent NaN or infinite values")
-        logits = self._read_logits(further[0], len(rows.wanted), pipeline[-1].node) if further else None
-        return RangeOutput(found, chosen, logits=logits, computed_s=computed_s)
-
-    def _read_logits(self, data: Frame, rows: int, peer: str) -> Tensor:
-        """Validate the logits in a pipeline's reply. Raises `WireError`."""
-        assert self._model is not None
-        native = self._model.native
-        if native is None or len(data) != 4 * rows * native.logits:
-            raise WireError(f"{peer} sent logits of the wrong size")
-        logits = torch.from_numpy(np.frombuffer(data, np.float32).reshape(rows, -1).copy())
-        if not is_finite(logits):
-            raise WireError(f"{peer} sent NaN or infinite logits")
-        return logits
+        return RangeOutput(found, chosen, tokens=tokens, computed_s=computed_s)
 
     def leave_out(self, peer: NodeId) -> None:
         """Report that a node has not computed its layers, so that pipelines and expert calls avoid it for a while."""

@@ -79,12 +79,9 @@ class Chain:
 
     def takes(self, rows: PassRows) -> bool:
         """Return whether a step can be relayed, that is, whether the nodes can run it without involving Python."""
-        if (
-            self._pause_left
-            or not rows.may_relay
-            or not rows.decode
-            or not len(rows.wanted) == rows.size <= RELAY_ROWS_MAX
-        ):
+        if self._pause_left or not rows.may_relay or not rows.decode or rows.size > RELAY_ROWS_MAX:
+            return False
+        if not {len(rows.wanted), len(rows.sampled)} <= {0, rows.size}:
             return False
         for one in rows.sequences:
             page, at = divmod(one.length, BLOCK_TOKENS)
@@ -164,7 +161,7 @@ class DirectCalls:
         client = self._client
         sent_s = perf_counter()
         budget_s = min(_BATCH_BUDGET_S, rows.size * chain.times.deadline_s(chain.nodes[0], STEP_BUDGET_S))
-        send = partial(relay.ask_layers, batch.workspace, chain.hops, rows.sequences)
+        send = partial(relay.ask_layers, batch.workspace, chain.hops, rows)
         peer, answer = batch.wait(batch.job.call(self._ask, chain.nodes, budget_s, send))
         if isinstance(answer, PeerGoneError):
             client.leave_out(peer)
@@ -173,7 +170,7 @@ class DirectCalls:
             chain.times.answered(chain.nodes[0], budget_s)
         if isinstance(answer, PeerError) or answer.content is None:
             return None
-        step = relay.take_layers(batch.workspace, chain.hops, answer.content)
+        step = relay.take_layers(batch.workspace, chain.hops, rows, answer.content)
         if step is None:
             return None
         chain.answered(answer.arrived_s - sent_s)

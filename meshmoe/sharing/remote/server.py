@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 import threading
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Literal
 
 import msgspec
-import torch
 import trio
 from torch import Tensor
 
@@ -28,6 +28,7 @@ from meshmoe.engine.kvcache.blocks import NoBlocksError
 from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
+from meshmoe.native.library import locked_library
 from meshmoe.network.transfers.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
 from meshmoe.sharing.remote.progress import ProgressReporter
 from meshmoe.tasks import start_unless_closed
@@ -251,14 +252,13 @@ class Server:
                 basis=call.basis,
                 held_us=call.held_us,
                 computed_us=computed_us,
-                logits=call.logits,
+                sampled=call.sampled,
+                sampling=call.sampling,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
-        hidden = done.hidden if len(call.wanted) == len(done.hidden) else done.hidden[torch.tensor(call.wanted).long()]
-        tensor = pack_tensor(hidden) if len(hidden) else None
-        logits = [] if done.logits is None else [done.logits.numpy().tobytes()]
-        reply = PipelineReply(call.id, call.held_us, computed_us)
-        return self._send(NodeId(call.home), call, reply, tensor, chosen, *logits)
+        tensor = pack_tensor(done.hidden) if len(done.hidden) else None
+        reply = PipelineReply(call.id, call.held_us, computed_us, tuple(done.tokens))
+        return self._send(NodeId(call.home), call, reply, tensor, chosen)
 
     def _send(
         self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes
@@ -321,6 +321,8 @@ class Server:
             raise WireError("a step with the wrong number of tokens")
         if call.wanted != sorted(set(call.wanted)) or max(call.wanted, default=0) >= count:
             raise WireError("a step that wants rows which it does not have")
+        if call.sampled or call.sampling:
+            _check_sampling(call, count, engine)
         told = count if here.begin > 0 else call.tokens.count(-1)
         if told:
             if tensor is None or not is_of(tensor.header, sizes.dtype):
@@ -336,11 +338,24 @@ class Server:
             raise WireError("a step with a routing table of the wrong size")
 
 
+def _check_sampling(call: PipelineCall, rows: int, engine: Engine) -> None:
+    """Validate what a pipeline call of so many rows wants sampled. Raises `WireError`."""
+    native = engine.model.native
+    if native is None or not engine.backend.is_batch_invariant or call.ranges[-1].end != len(native.layers):
+        raise WireError("a step that wants tokens of layers which give none")
+    if list(call.sampled) != sorted(set(call.sampled)) or max(call.sampled, default=0) >= rows:
+        raise WireError("a step that wants tokens of rows which it does not have")
+    if not locked_library().meshmoe_is_sampling(call.sampling, len(call.sampling), len(call.sampled), native.logits):
+        raise WireError("a step with invalid sampling parameters")
+
+
 def _rows_of(call: PipelineCall) -> PassRows:
+    """Describe a call's rows for this node. Unless it is the last, all their hidden states go to the next one."""
     size = sum(sequence.rows for sequence in call.sequences)
-    return PassRows(
-        call.sequences, call.tokens, call.decode, call.wanted, size, may_relay=True, wants_logits=call.logits
-    )
+    rows = PassRows(call.sequences, call.tokens, call.decode, range(size), size, may_relay=True)
+    if len(call.ranges) > 1:
+        return rows
+    return replace(rows, wanted=call.wanted, sampled=call.sampled, sampling=call.sampling)
 
 
 _WAITING_BYTES_MAX = 256 << 20

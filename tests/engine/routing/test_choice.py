@@ -192,12 +192,6 @@ def test_a_request_counts_to_its_current_route_until_it_has_moved():
     assert arrived == Choice()
 
 
-def test_the_output_heads_of_other_routes_count_as_this_nodes_load():
-    queues = {HERE: ONE, B: ONE}
-    assert choose(*case(replace(TWO, head_s=0.02), queues=queues)).current.queue == B
-    assert choose(*case(replace(TWO, head_s=0.02, remote_head_rows={B: 4}), queues=queues)).current.queue == HERE
-
-
 def test_only_new_requests_bypass_a_group_that_is_held_up_and_they_end_without_it():
     table = RouteTable(fallback=HALF_B)
     needs = replace(SHORT, caches=Caches(group=B[0]))

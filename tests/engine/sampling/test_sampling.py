@@ -25,11 +25,9 @@ from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.sampling.sampler import (
     Sampler,
-    apply_frequency_penalties,
-    apply_repetition_penalty,
     check_params,
 )
-from meshmoe.native.library import ThreadPool
+from meshmoe.native.library import library
 from tests.variants import slow_except
 
 # Values without ties and not so close together that rounding could order them differently.
@@ -37,6 +35,13 @@ rows = st.lists(st.integers(-4000, 4000), min_size=2, max_size=600, unique=True)
     lambda values: torch.tensor(values, dtype=torch.float32) / 256
 )
 examples = settings(max_examples=150, deadline=None)
+
+
+def adjusted(logits, sampling):
+    """The logits after the penalties, which the library applies in place."""
+    scores = logits.clone()
+    assert library().meshmoe_sample(sampling, scores.data_ptr(), len(scores)) >= 0
+    return scores
 
 
 def distribution(scores, params):
@@ -69,8 +74,7 @@ def distribution(scores, params):
 def test_what_is_left_is_what_transformers_leaves(logits, temperature, top_k, top_p, min_p, penalty, data):
     seen = data.draw(st.lists(st.integers(0, len(logits) - 1), max_size=20))
     params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, repetition_penalty=penalty)
-    scores = logits.clone()
-    apply_repetition_penalty(scores.numpy(), list(dict.fromkeys(seen)), penalty)
+    scores = adjusted(logits, Sampler(params, seen).describe())
     processors = LogitsProcessorList()
     if penalty != 1.0:
         processors.append(RepetitionPenaltyLogitsProcessor(penalty))
@@ -163,12 +167,20 @@ def test_the_library_finds_the_winner_of_the_definition(size, logits_are):
             assert sampler.choose(logits).token_id == ids[np.argmax(probs / delays(seed, place, size)[ids])], params
 
 
-def test_a_batch_draws_what_its_requests_would_alone():
-    logits = torch.randn(5, 3000, generator=torch.Generator().manual_seed(1))
-    params = [SamplingParams(temperature=1.0, top_p=0.9, seed=seed) for seed in range(5)]
-    with ThreadPool(2) as threads:
-        together = Sampler.sample_batch([Sampler(one, (), threads=threads) for one in params], logits.unbind())
-    assert together == [Sampler(one, ()).choose(row).token_id for one, row in zip(params, logits, strict=True)]
+def test_a_pass_that_gets_the_description_draws_what_the_sampler_would():
+    """Also for the rows after draft tokens, which it describes before it has chosen them."""
+    logits = torch.randn(6, 40, generator=torch.Generator().manual_seed(1))
+    params = SamplingParams(temperature=1.0, top_p=0.9, seed=3, repetition_penalty=1.5, frequency_penalty=1.0)
+    own = Sampler(params, (1, 2), never_first=(3,))
+    expected = [own.choose(row).token_id for row in logits]
+    ahead = Sampler(params, (1, 2), never_first=(3,))
+    described = [ahead.describe(expected[:count]) for count in range(len(logits))]
+    assert library().meshmoe_is_sampling(b"".join(described), sum(map(len, described)), len(logits), 40)
+    assert [
+        library().meshmoe_sample(one, row.data_ptr(), 40) for one, row in zip(described, logits, strict=True)
+    ] == expected
+    assert [ahead.choose(token).token_id for token in expected] == expected
+    assert ahead.describe() == own.describe()
 
 
 def test_tokens_and_logprobs_are_the_same_on_every_machine():
@@ -299,8 +311,7 @@ def test_penalties_for_the_last_tokens_only():
 def test_frequency_and_presence_penalty_by_their_definition():
     """OpenAI: mu[j] - c[j] * alpha_frequency - float(c[j] > 0) * alpha_presence, with c of the text written so far."""
     params = SamplingParams(frequency_penalty=0.75, presence_penalty=0.5)
-    scores = torch.tensor([1.0, 2.0, 3.0])
-    apply_frequency_penalties(scores.numpy(), {0: 3, 2: 1}, params)
+    scores = adjusted(torch.tensor([1.0, 2.0, 3.0]), Sampler(params, ()).describe([0, 0, 2, 0]))
     assert scores.tolist() == [1.0 - 3 * 0.75 - 0.5, 2.0, 3.0 - 0.75 - 0.5]
     logits = torch.tensor([4.0, 3.9, 3.0, -1.0])
     # 4.0 | 3.9 | 2.75 3.0 | ... the prompt's tokens are not counted.

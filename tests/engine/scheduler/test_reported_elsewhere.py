@@ -127,13 +127,11 @@ def test_chunked_prompts_end_in_a_pipeline_that_has_room_for_only_one(run):
     assert run(case, 2, blocks=16)[1] == run(burst, 1)[1]
 
 
-@pytest.mark.parametrize("route", ["a pipeline", "a spare route with the output head"])
+@pytest.mark.parametrize("route", ["a pipeline", "a spare route"])
 def test_a_schema_is_followed_wherever_the_last_layer_runs(run, route):
     choices = ["one of a few", "another"]
 
     async def case(engine, mesh):
-        backend = engine.backend
-        backend.routes = replace(backend.routes, remote_head_rows=dict.fromkeys(backend.routes.offers, 16))
         if route == "a pipeline":
             use_only_a_pipeline(engine)
         async with trio.open_nursery() as nursery:

@@ -37,29 +37,29 @@ def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count
     assert alone_s / together_s >= 0.8 * count
 
 
-@pytest.mark.parametrize("peer", ["willing", "unwilling", "wrong size", "NaN"])
-def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatch, peer):
-    """Otherwise the home node computes them, or takes the request back."""
+@pytest.mark.parametrize("peer", ["correct", "too slow for the head", "one token too few", "no such token"])
+def test_a_spare_routes_last_node_samples_the_same_tokens(on_a_mesh, monkeypatch, peer):
+    """Otherwise the home node samples them, or takes the request back."""
     _, expected = on_a_mesh(burst_of(6))
     sent = []
     send_on = Server._send_on
 
     def changed(server, call, before, done):
-        if done.logits is not None:
-            sent.append(len(done.logits))
-            wrong = {"unwilling": None, "wrong size": done.logits[:, 1:], "NaN": done.logits * math.nan}
-            done = replace(done, logits=wrong.get(peer, done.logits))
-        send_on(server, call, before, done)
+        sent.extend(done.tokens)
+        assert not (done.tokens and len(done.hidden))
+        wrong = {"one token too few": done.tokens[1:], "no such token": [1 << 30] * len(done.tokens)}
+        send_on(server, call, before, replace(done, tokens=wrong.get(peer, done.tokens)))
 
     async def case(engine, mesh):
         routes = engine.backend.routes
-        engine.backend.routes = replace(routes, remote_head_rows=dict.fromkeys(routes.offers, 16))
+        if peer == "too slow for the head":
+            engine.backend.routes = replace(routes, home_heads=list(routes.offers))
         return await burst_of(6)(engine, mesh)
 
     monkeypatch.setattr(Server, "_send_on", changed)
     _, found = on_a_mesh(case, [1, 1])
     assert found == expected
-    assert sum(sent) >= 16 if peer in ("willing", "unwilling") else 0 < sum(sent) < 8
+    assert len(sent) in {"correct": range(16, 1000), "too slow for the head": [0]}.get(peer, range(1, 8))
 
 
 def test_a_long_prompt_uses_every_node_that_holds_the_model_and_decodes_at_home(on_a_mesh):

@@ -38,7 +38,7 @@ STATIC_BYTES = {
     "attend_floats_": 3104,
     "top_k_": 512,
     "begin_draft_": 128,
-    "draw_draft_": 384,
+    "draw_": 1440,
     "recur_": 32 << 10,
 }
 """Upper bounds of the kernels' static shared memory; ``tests/vulkan/test_shared_memory.py`` checks them."""

@@ -51,7 +51,7 @@ def test_published_shapes(shared_kib, compiled_kib):
             assert too_large(gpu) == {}, (name, kind)
             launched |= gpu.most_bytes.keys()
     without_dynamic_memory = {"give_row_", "add_narrow_", "cap_all_", "gate_ngram_", "add_ngrams_"}
-    without_dynamic_memory |= {"gate_messages_", "restart_loop_", "begin_draft_", "draw_draft_"}
+    without_dynamic_memory |= {"gate_messages_", "restart_loop_", "begin_draft_", "draw_", "convert_row_"}
     assert set(GENERAL) - launched == without_dynamic_memory
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from itertools import count
 from time import perf_counter
 
@@ -22,7 +21,7 @@ from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
 from meshmoe.engine.limits import EngineLimits
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.engine.remote_interface import PeerStep, PipelineError, RangeOutput
+from meshmoe.engine.remote_interface import PeerStep, PipelineError
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.speculative import OFF, DraftMode, DraftSequence
@@ -104,10 +103,7 @@ class UnreliableLink:
         sent.set()
         await arrived.wait()
         await trio.sleep(self.rng.choice((0, 0.001, 0.003)))
-        found = results[0]
-        if isinstance(found, RangeOutput):
-            found = replace(found, hidden=found.hidden[list(rows.wanted)])
-        return done(found)
+        return done(results[0])
 
 
 def plain_run(directory, prompt=PROMPT, sampling=SAMPLING):

@@ -13,17 +13,19 @@ import trio
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane, LayerRange, SequenceRows
+from meshmoe.engine.backends.native.backend import NativeBatch
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.pipeline.times import RouteTimes
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.native.library import SamplingTable
 from meshmoe.network.transfers.calls import CallTable, pack_tensor
 from meshmoe.transport.emulation.links import open_impaired_transport
 from meshmoe.transport.messages import PipelineCall, PipelineFailed, PipelineReply
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
-from tests.sharing.remote.pipelines import fix_routes, run_pipelines, slow
+from tests.sharing.remote.pipelines import run_pipelines, slow
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -338,15 +340,14 @@ def test_drafts_of_the_mtp_layer(tmp_path, tmp_path_factory, family):
 def test_a_peer_computes_the_head_of_a_padded_vocabulary(tmp_path, monkeypatch):
     model = make_tiny_checkpoint("inkling2_text", tmp_path / "model", dtype=torch.bfloat16)
     prompt = PROMPT[:40]
+    sampling = msgspec.structs.replace(SEEDED, logprobs=None, presence_penalty=0.5, repetition_penalty=1.2)
 
     async def case(asker, _holder, layers):
-        client = asker.worker.client
-        read_logits = Mock(wraps=client._read_logits)
-        monkeypatch.setattr(client, "_read_logits", read_logits)
-        route = ((LayerRange("holder", 0, layers),),)
-        fix_routes(asker, remote_head_rows={route: 16})
-        assert [await written(asker, prompt, SEEDED)] == await written_alone(model, [prompt], [SEEDED])
-        assert read_logits.call_count == SEEDED.max_tokens
+        run_pipelines(asker, [(LayerRange("holder", 0, layers),)])
+        monkeypatch.setattr(NativeBatch, "_logits", Mock(side_effect=AssertionError("no node needs logits")))
+        found = await written(asker, prompt, sampling)
+        monkeypatch.undo()
+        assert [found] == await written_alone(model, [prompt], [sampling])
 
     run(tmp_path, model, case, drafts=parse_draft_mode("off"))
 
@@ -407,6 +408,8 @@ BAD_CALLS = {
     "for somebody else": {"ranges": [LayerRange("asker", 1, 2)]},
     "a sequence twice": {"sequences": [SequenceRows(99, 0, 1), SequenceRows(99, 0, 1)]},
     "a sequence longer than the model allows": {"sequences": [SequenceRows(99, 1 << 31, 2)]},
+    "sampling before the last layer": {"sampled": (0,), "sampling": bytes(SamplingTable(top_p=1.0))},
+    "sampling that is cut short": {"ranges": [LayerRange("holder", 1, 3)], "sampled": (0,), "sampling": b"short"},
     "tokens where there should be none": {"tokens": [5, 5]},
     "fewer hidden states than rows": {"sequences": [SequenceRows(99, 0, 3)]},
     "tokens that there are not": {"ranges": [LayerRange("holder", 0, 2)], "tokens": [5, 1 << 30]},

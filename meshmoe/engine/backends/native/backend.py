@@ -7,7 +7,7 @@ import struct
 from array import array
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, suppress
-from ctypes import POINTER, addressof, byref, c_char, c_float, cast
+from ctypes import POINTER, addressof, byref, c_char, c_float, c_int32, cast
 from functools import partial
 from itertools import accumulate, chain
 from math import prod
@@ -48,6 +48,7 @@ from meshmoe.engine.kvcache.remote import within
 from meshmoe.engine.kvcache.state import split_budget
 from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
+from meshmoe.engine.sampling.sampler import Prediction
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
@@ -216,6 +217,14 @@ class NativeBackend(Backend):
             self._reduce_gpu_use(error)
             self.refresh()
 
+    def note_relayed(self, chosen: NDArray[np.int32], first: int) -> None:
+        """Call `ResidentExperts.relayed`, and then `refresh`."""
+        try:
+            self.residents.relayed(chosen, first)
+        except GpuError as error:
+            self._reduce_gpu_use(error)
+        self.refresh()
+
     def lend_to_encoder(self, identity: str, size_bytes: int) -> Loan:
         """Call `ResidentExperts.lend_to_encoder`. If the GPU has failed, the next pass deals with that."""
         try:
@@ -342,6 +351,9 @@ class NativeBatch(Batch):
         self._logit_rows: tuple[int, Sequence[Tensor]] = 0, ()
         self._runs: Sequence[Run] = ()
         self._shared: SharedPass | None = None
+        self._input: Tensor | None = None
+        self._result: tuple[Tensor, NDArray[np.int32]] | None = None
+        """What the workspace's ``input``, ``result`` and ``result_rows`` point to."""
 
     def reserved(self, rows: Sequence[Row]) -> AbstractContextManager[object]:
         """Prepare a pass that the caller runs on `workspace`. The sequences are extended unless the block raises."""
@@ -360,8 +372,12 @@ class NativeBatch(Batch):
         library().meshmoe_clear(byref(self.workspace))
         self._fitted = (0, 0)
         self._logit_rows = (0, ())
+        self._input = None
+        self._result = None
 
-    def decode_multi_step(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
+    def decode_multi_step(
+        self, choose: Callable[[Sequence[Prediction]], Sequence[int]], sampling: Callable[[], bytes]
+    ) -> None:
         """See `Batch.decode_multi_step`."""
         residents = self._engine.residents
         workspace = self.workspace
@@ -372,7 +388,9 @@ class NativeBatch(Batch):
         follows = residents.offloads
         workspace.stop = None
         try:
-            while (tokens := choose(self._logits())) and whole:
+            while (tokens := choose(self._tokens() if self._wanted.sampling else self._logits())) and whole:
+                if self._wanted.sampling:
+                    workspace.sampling = sampling()
                 for at, one in enumerate(sequences):
                     place = one.length
                     if not place % BLOCK_TOKENS:
@@ -422,6 +440,8 @@ class NativeBatch(Batch):
         columns = self._columns
         self._runs = runs
         self._fit(len(rows), sum(columns.logits))
+        self.workspace.sampling = self._wanted.sampling or None
+        self._result = None
         self._memory = self._engine.blocks.memory
         self._lacked = False
         for one, first, last, begin in runs:
@@ -465,11 +485,11 @@ class NativeBatch(Batch):
             self._chosen_view = np.ndarray(shape, np.int32, _view(workspace.chosen, 4 * prod(shape)))
         self._fitted = rows, logits
 
-    def _compute_with_images(self, begin: int, end: int) -> None:
+    def _compute_with_images(self, begin: int, end: int, hidden_rows: Sequence[int] | None) -> None:
         if (group := self._engine.group) is not None and not self.alone:
             self._shared = group.open(self._columns, self._runs, begin, end, self._model.loop)
         try:
-            super()._compute_with_images(begin, end)
+            super()._compute_with_images(begin, end, hidden_rows)
         finally:
             if self._shared is not None:
                 self._shared.close()
@@ -535,15 +555,49 @@ class NativeBatch(Batch):
         self._engine.residents.release(self.workspace)
 
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
-        self._between()[rows] = hidden.float().numpy()
+        self._result = None
+        if isinstance(rows, slice) and not self._decode:  # A GPU converts a chunk itself.
+            self._input = hidden.to(self._model.dtype).contiguous()
+            self.workspace.input = self._input.data_ptr()
+        else:
+            self._between()[rows] = hidden.float().numpy()
         if self._shared is not None:
             self._shared.known_layer = -1
 
-    def _hidden(self) -> Tensor:
-        return torch.from_numpy(self._between()).to(self._model.dtype, copy=True)
+    def _expect(self, end: int, rows: Sequence[int] | None) -> None:
+        self._result = None
+        if not self._decode:  # The relay reads a decode step's floats.
+            self._prepare_result(rows)
+            self.workspace.result_at = end
+
+    def _prepare_result(self, rows: Sequence[int] | None) -> Tensor:
+        listed = np.arange(len(self._rows), dtype=np.int32) if rows is None else np.array(rows, np.int32)
+        result = torch.empty(len(listed), self._model.hidden, dtype=self._model.dtype)
+        self._result = result, listed
+        workspace = self.workspace
+        workspace.result = result.data_ptr() or listed.ctypes.data  # An empty tensor has no address.
+        workspace.result_rows = listed.ctypes.data
+        workspace.result_count = len(listed)
+        return result
+
+    def _hidden(self, rows: Sequence[int] | None = None) -> Tensor:
+        result = self._prepare_result(rows) if self._result is None else self._result[0]
+        if self.workspace.input:
+            self._convert(library().meshmoe_take_input)
+        self._convert((locked_library() if self._decode else library()).meshmoe_give_result)
+        return result
 
     def _between(self) -> NDArray[np.float32]:
+        if self.workspace.input:
+            self._convert(library().meshmoe_take_input)
         return self._floats(self._model.between, len(self._rows), self._model.hidden)
+
+    def _convert(self, function: Callable[[int, int], None]) -> None:
+        function(addressof(self._engine.residents.model), addressof(self.workspace))
+
+    def _tokens(self) -> Sequence[int]:
+        tokens: list[int] = (c_int32 * self._fitted[1]).from_address(self.workspace.tokens)[:]
+        return tokens
 
     def _logits(self) -> Sequence[Tensor]:
         address, rows = self._logit_rows

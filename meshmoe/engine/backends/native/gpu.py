@@ -21,7 +21,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from ctypes import POINTER, c_int32, c_uint64, c_void_p, cast
+from ctypes import POINTER, c_int32, c_uint64, cast
 from functools import partial
 from time import perf_counter
 from weakref import proxy
@@ -57,7 +57,7 @@ from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import Device, GpuError, GpuUse
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import identity_of
-from meshmoe.native.library import WorkspaceTable, library
+from meshmoe.native.library import WorkspaceTable
 from meshmoe.native.matrix import Matrix
 
 _log = logging.getLogger(__name__)
@@ -113,6 +113,8 @@ class GpuResidentExperts(ResidentExperts):
         self._is_decoding = False
         self._has_stepped = False
         """Whether a pass has ended since the last refresh."""
+        self._stepped_layers: Sequence[int] = ()
+        """The layers of the latest pass, if it was one that `called` has recorded."""
         self._stepped_s = 0.0
         self._may_pin = True
         self._measurements = 0
@@ -264,10 +266,9 @@ class GpuResidentExperts(ResidentExperts):
         self._served_layer = layer
 
     @property
-    def run_by(self) -> tuple[c_void_p, int]:
-        """See `ResidentExperts.run_by`. With several GPUs there is no such function: Python calls each in turn."""
-        function = cast(library().meshmoe_gpu_run, c_void_p) if len(self.gpus) == 1 else c_void_p()
-        return function, self.gpus[0].gpu.address
+    def gpu_ends(self) -> dict[int, int]:
+        """See `ResidentExperts.gpu_ends`."""
+        return {one.gpu.address: one.layers.stop for one in self.gpus}
 
     def add_drafter(self, parts: DrafterParts) -> GpuDrafter:
         """See `ResidentExperts.add_drafter`. The least used experts make room for it."""
@@ -329,10 +330,27 @@ class GpuResidentExperts(ResidentExperts):
             self.policy.note(chosen, first, prompt_rows)
         self._is_decoding = prompt_rows is None or not prompt_rows.all()
         self._has_stepped = True
+        self._stepped_layers = self._at[first : first + len(chosen)]
         if self._is_decoding:
             self._stepped_s = perf_counter()
             decoded = chosen if prompt_rows is None else chosen[:, ~prompt_rows]
             self.served.add(decoded, first, self.addresses, (one.experts.inside for one in self.gpus))
+
+    def relayed(self, chosen: NDArray[np.int32], first: int) -> None:
+        """See `ResidentExperts.relayed`."""
+        self.called(chosen, first)
+        for one in self.gpus:
+            with blame(one.device):
+                one.count_short_pass()
+
+    @property
+    def follows_steps(self) -> bool:
+        """See `ResidentExperts.follows_steps`."""
+        return any(map(self._follows, self.gpus))
+
+    def _follows(self, one: GpuLayers) -> bool:
+        """Return whether a GPU's cache has work after a step. Second copies of other layers' experts give it none."""
+        return one.experts.is_uploading or one.experts.offloads(self._stepped_layers)
 
     def expect(self, shares: tuple[float, ...]) -> None:
         """See `ResidentExperts.expect`. Layers that have gone to other nodes lose their trunk and their uses."""
@@ -421,7 +439,7 @@ class GpuResidentExperts(ResidentExperts):
             if self._may_pin and any(one.gpu.measures.refused_stages for one in self.gpus):
                 self._stop_pinning()
         for one in self.gpus:
-            follows = has_stepped and not one.experts.is_settled
+            follows = has_stepped and self._follows(one)
             if not (changed or looks or follows or one.filling):
                 continue
             with blame(one.device):

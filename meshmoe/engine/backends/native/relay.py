@@ -6,7 +6,7 @@ On the request's home node, it builds calls from a batch's workspace and stores 
 
 For layer ranges, Python hands a sequence to the library after each step that it has run itself (`Relay.prepare`), for
 the rest of the current 32-token page. The first step of a page, prefill, forks and all failures go through Python
-(`meshmoe.engine.scheduler.layer_server`).
+(`meshmoe.engine.scheduler.layer_server`). The cache of a GPU that offloads experts is updated between the steps.
 
 A sequence belongs either to Python or to the library, never both: `Relay.take_back` undoes `Relay.prepare`. Both run on
 the compute thread, so no lock is needed.
@@ -30,11 +30,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import RelayKey
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence
-from meshmoe.engine.remote_interface import Pipeline
+from meshmoe.engine.remote_interface import PassRows, Pipeline
 from meshmoe.engine.runtime.job import Job, JobLoop, Wakeup
 from meshmoe.native.library import ROW, library, locked_library
 
@@ -61,11 +60,13 @@ _HEAD = struct.Struct("<Ii8xQ80x")
 _HOP = struct.Struct("<64sii")
 _ROWS = struct.Struct("<Qii")
 """The C struct ``RelaySequence``."""
+_OUTCOME = struct.Struct("<ii")
+"""The C struct ``RelayOutcome``."""
 
 _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "msg_close", "send"
 """The functions of libzmq that the relay uses, in the order of the C struct ``Zmq``."""
 
-VERSION = 2
+VERSION = 3
 """The version of the relay's messages. Raise it with any change of them."""
 
 
@@ -82,6 +83,7 @@ class _Table(Structure):
         ("pairs", c_int64),
         ("chosen", c_void_p),
         ("chosen_rows", c_int64),
+        ("reports_steps", c_int64),
     )
 
 
@@ -202,8 +204,12 @@ class Relay:
 
     @property
     def waiting(self) -> bool:
-        """Whether any calls or replies are queued."""
-        return bool(self._table.steps_waiting or self._table.answers_waiting)
+        """Whether any calls or replies are queued, or steps must be reported."""
+        return bool(self._table.steps_waiting or self._table.answers_waiting or self._has_report)
+
+    @property
+    def _has_report(self) -> bool:
+        return bool(self._table.reports_steps and self._table.chosen_rows)
 
     @property
     def computed_s(self) -> float:
@@ -221,7 +227,7 @@ class Relay:
         return int(self._table.steps)
 
     def wait(self) -> None:
-        """Serve peers' calls until a reply arrives or `wake_up` is called."""
+        """Serve peers' calls until something is `waiting`, or `wake_up` is called."""
         self._lib.meshmoe_relay_wait(self._address)
 
     def wake_up(self) -> None:
@@ -232,7 +238,7 @@ class Relay:
         """Deliver the queued replies, and wake the job that serves queued calls."""
         while self._table.answers_waiting:
             self._take()
-        if self._table.steps_waiting:
+        if self._table.steps_waiting or self._has_report:
             self._bell.ring()
 
     def _take(self) -> None:
@@ -269,6 +275,19 @@ class Relay:
 
     def _serve_queued(self) -> None:
         self._lib.meshmoe_relay_run(self._address)
+        if self._has_report:
+            self._report_steps()
+
+    def _report_steps(self) -> None:
+        """Let the GPUs follow the experts of the latest steps. Those have been sent on, so nobody waits for this."""
+        assert self._engine is not None
+        chosen = self._chosen[:, : self._table.chosen_rows]
+        self._table.chosen_rows = 0
+        layers = np.flatnonzero((chosen >= 0).any(axis=(1, 2))).tolist()
+        if layers:
+            self._engine.note_relayed(chosen[layers[0] : layers[-1] + 1], layers[0])
+            chosen[:] = -1
+        self._table.reports_steps = self._engine.residents.follows_steps
 
     def reset_sequences(self) -> None:
         """Take back all prepared sequences and rebind to the backend, whose device or memory may have changed."""
@@ -277,8 +296,13 @@ class Relay:
         engine = self._engine
         assert engine is not None
         model = ctypes.addressof(engine.residents.model)
-        function, of = engine.residents.run_by
-        self._lib.meshmoe_relay_compute(self._address, model, function, of, engine.threads.address)
+        gpus = engine.residents.gpu_ends
+        addresses = (c_void_p * len(gpus))(*gpus)
+        ends = (c_int32 * len(gpus))(*gpus.values())
+        if not self._lib.meshmoe_relay_compute(
+            self._address, model, addresses, ends, len(gpus), engine.threads.address
+        ):
+            raise MemoryError
 
     def prepare(self, key: RelayKey, call: int, sequence: KvSequence) -> None:
         """Hand a sequence to the library until its current page is full, or until `take_back`.
@@ -290,12 +314,9 @@ class Relay:
         """
         engine = self._engine
         first = sequence.length // BLOCK_TOKENS * BLOCK_TOKENS
-        if engine is None or sequence.lost or sequence.length == first or engine.residents.offloads:
+        if engine is None or sequence.lost or sequence.length == first:
             return
-        if self._table.chosen_rows:
-            engine.residents.called(self._chosen, 0)
-            self._chosen[:] = -1
-            self._table.chosen_rows = 0
+        self._table.reports_steps = True  # Each page has at least one report, and that tells whether more are needed.
         if not self._free:
             self.take_back(next(iter(self._prepared)))
         place = self._free.pop()
@@ -329,7 +350,7 @@ class Relay:
 
     # -- asking peers ----------------------------------------------------------------------------------------------
 
-    def ask_layers(self, workspace: int, hops: bytes, sequences: Sequence[SequenceRows], call: int) -> int:
+    def ask_layers(self, workspace: int, hops: bytes, rows: PassRows, call: int) -> int:
         """Send a batch's rows through a pipeline. The reply arrives as a `RelayAnswer`.
 
         ``workspace`` is the address of the batch's workspace, and ``hops`` the pipeline as `pack_hops` encodes it.
@@ -337,17 +358,16 @@ class Relay:
         Returns:
             The bytes sent, or 0 if the connection did not accept them.
         """
-        packed = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in sequences])
+        packed = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in rows.sequences])
         nodes = len(hops) // _HOP.size
-        return int(
-            self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, packed, len(sequences), call)
-        )
+        step = hops, nodes, packed, len(rows.sequences), _outcome_of(rows), rows.sampling
+        return int(self._brief.meshmoe_relay_ask_layers(self._address, workspace, *step, call))
 
-    def take_layers(self, workspace: int, hops: bytes, content: bytes) -> RelayedStep | None:
+    def take_layers(self, workspace: int, hops: bytes, rows: PassRows, content: bytes) -> RelayedStep | None:
         """Store a reply in the workspace. Returns None if it is invalid."""
         nodes = len(hops) // _HOP.size
         fits = self._brief.meshmoe_relay_take_layers(
-            self._address, workspace, hops, nodes, content, len(content), self._numbers
+            self._address, workspace, hops, nodes, _outcome_of(rows), content, len(content), self._numbers
         )
         if not fits:
             return None
@@ -377,6 +397,10 @@ class Relay:
         packed = array("i", experts).tobytes(), len(experts), content, len(content)
         took_ns: int = self._brief.meshmoe_relay_take_experts(self._address, workspace, layer, *packed)
         return None if took_ns < 0 else took_ns / 1e9
+
+
+def _outcome_of(rows: PassRows) -> bytes:
+    return _OUTCOME.pack(len(rows.sampling), bool(rows.wanted))
 
 
 def pack_hops(pipeline: Pipeline) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from ctypes import addressof, byref, c_void_p, cast
+from ctypes import addressof, byref
 
 import numpy as np
 from numpy.typing import NDArray
@@ -70,7 +70,7 @@ class ResidentExperts:
 
     @property
     def offloads(self) -> bool:
-        """Whether a GPU lacks experts in its layers. It then needs `called` and `refresh` after every decode step."""
+        """Whether a GPU lacks experts in the layers whose trunk it has."""
         return False
 
     @property
@@ -169,9 +169,9 @@ class ResidentExperts:
         return int(library().meshmoe_run(byref(self.model), byref(workspace), begin, end))
 
     @property
-    def run_by(self) -> tuple[c_void_p, int]:
-        """The C function behind `run`, and the address of its first argument."""
-        return cast(library().meshmoe_run, c_void_p), addressof(self.model)
+    def gpu_ends(self) -> dict[int, int]:
+        """For the relay: the address of each GPU's struct in the C library, with the end of its layers, in order."""
+        return {}
 
     def hold(self, workspace: WorkspaceTable) -> None:
         """Keep a pass that `run` has just paused for remote experts, while other work runs. `release` ends that."""
@@ -200,6 +200,14 @@ class ResidentExperts:
 
     def called(self, chosen: NDArray[np.int32], first: int, prompt_rows: NDArray[np.bool_] | None = None) -> None:
         """Record the router's choices in a pass: see `ExpertPolicy.note`."""
+
+    def relayed(self, chosen: NDArray[np.int32], first: int) -> None:
+        """Like `called`, for decode steps that the relay has computed without `run`. Raises `GpuError`."""
+
+    @property
+    def follows_steps(self) -> bool:
+        """Whether a GPU lacks experts in the layers of the latest step. It then needs `refresh` after each."""
+        return False
 
     def expect(self, shares: tuple[float, ...]) -> None:
         """Prefer the layers that the routes expect on the GPUs; see `RouteTable.gpu_shares`."""

@@ -162,8 +162,8 @@ class TransformersBatch(Batch):
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
         self.hidden[rows] = hidden
 
-    def _hidden(self) -> Tensor:
-        return self.hidden
+    def _hidden(self, rows: Sequence[int] | None = None) -> Tensor:
+        return self.hidden if rows is None else self.hidden[list(rows)]
 
     def _logits(self) -> Sequence[Tensor]:
         return [row for reading in self._passes if reading.logits is not None for row in reading.logits.float()]

@@ -245,7 +245,7 @@ class Faults:
             chunk_rows=(lambda _: GPU_ROWS_MAX) if self._rng.random() < 0.1 else None,
             compute_bound={route} if self._rng.random() < 0.5 else (),
             offers=offers,
-            remote_head_rows={one: self._rng.choice((0, 2, 16)) for one in (route, *offers)},
+            home_heads=[one for one in (route, *offers) if self._rng.random() < 0.3],
             prefill=self._draw_prefill_route(node) if self._rng.random() < self._prefill_route_chance else None,
         )
 

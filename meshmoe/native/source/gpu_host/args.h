@@ -3,6 +3,7 @@
 #pragma once
 #include "attention/codes.h"
 #include "blocks/router.h"
+#include "math/race.h"
 
 /* -- sizes that the host and the kernels share --------------------------------------------------------------------- */
 
@@ -428,6 +429,17 @@ typedef struct {
         int64_t bytes;
     } of[COPIES];
 } GpuCopies;
+/* Converts hidden states between floats and the model's dtype, in which they travel between nodes. */
+typedef struct {
+    float *floats;       /* [rows][stride] */
+    uint8_t *wire;       /* [converted rows][n] */
+    const int32_t *rows; /* in pinned host memory: the rows of `floats` that go to the wire */
+    int64_t stride;
+    int32_t n;
+    int32_t dtype;
+    int32_t widens; /* whether all rows come from the wire instead */
+    int32_t room;
+} GpuConversion;
 /* Scatters the outputs of experts that ran on the CPU. `from` and `places` are in pinned host memory. */
 typedef struct {
     const float *from;
@@ -575,7 +587,7 @@ typedef struct {
     GpuSpill spill;
 } GpuRecurrence;
 
-/* The input of a drafter's first matrix: see kernels/drafts/input.h. Each of the norms may be null. */
+/* The input of a drafter's first matrix: see kernels/tokens/draft_input.h. Each of the norms may be null. */
 typedef struct {
     Matrix embedding;
     const int32_t *tokens;    /* [rows] */
@@ -589,16 +601,25 @@ typedef struct {
     float embedding_scale;
     float eps;
 } GpuDraftInput;
-/* Samples a draft token: see ../sampling.h. */
+/* How to sample one row: see ../sampling.h. */
 typedef struct {
-    const float *logits;
-    int32_t *token;
-    float *confidence; /* receives the token's probability at temperature 1 */
     uint64_t stream;
-    int32_t count;
     int32_t top_k;
-    float sharpness; /* 1 / temperature; 0 is greedy */
-    float top_p;
+    float sharpness;  /* 1 / temperature; 0 is greedy */
+    float top_p_odds; /* p / (1 - p), or -1 without that filter */
     float least_score;
-    int32_t room;
+    int32_t first_adjustment;
+    int32_t adjustments;
 } GpuDraw;
+enum { UNDECIDED = -3 }; /* in place of a token */
+typedef struct {
+    float *logits;                 /* [rows][stride] */
+    const GpuDraw *rows;           /* in pinned host memory */
+    const Adjustment *adjustments; /* likewise */
+    int32_t *tokens;
+    /* For draft tokens, which are never UNDECIDED: receives their probabilities at temperature 1. Otherwise null. */
+    float *confidences;
+    int64_t stride;
+    int32_t count; /* of each row's logits */
+    int32_t room;
+} GpuDraws;

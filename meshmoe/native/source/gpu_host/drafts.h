@@ -5,7 +5,6 @@
  * token. Tokens and hidden states stay on the GPU, so the host launches all steps at once, and waits only at the end. */
 #pragma once
 #include "gpu_host/gpu.h"
-#include "sampling.h"
 
 /* The weights of a drafter besides its layers. Python fills this in, and meshmoe_gpu_keep_drafter() uploads them. */
 typedef struct {
@@ -64,18 +63,13 @@ static void pass_on_gpu(Gpu *c, const Drafter *d, GpuDraftInput *in, int rows, f
     in->hidden = (const float *)(uintptr_t)(c->buffers[x.use] + (uint64_t)x.bytes);
     in->final_norm = (const float *)(uintptr_t)c->norm;
 }
-static void draw_draft_gpu(Gpu *c, const Drafter *d, const Sampling *how, int later, int32_t *token,
-                           float *confidence) {
-    const GpuDraw draw = {.logits = AT(float, LOGITS),
-                          .token = token,
-                          .confidence = confidence,
-                          .stream = stream_of(how->key, how->place + (uint64_t)later),
-                          .count = least_of_two(c->head.outputs, d->embedding.outputs),
-                          .top_k = how->top_k,
-                          .sharpness = how->temperature ? 1.f / how->temperature : 0.f,
-                          .top_p = (float)how->top_p,
-                          .least_score = least_score_of(how)};
-    launch_kernel(c, DRAW_DRAFT, 1, 1, 1, least_of_two(1024, divide_up(draw.count, 256) * 32), 0, &draw);
+/* Sample the token that comes `later` than the first of a draft. `staged` is pinned memory for how to do that. */
+static void draw_draft_gpu(Gpu *c, const Drafter *d, Sampling how, int later, GpuDraw *staged, GpuDraws draws) {
+    how.place += (uint64_t)later;
+    *staged = draw_of(&how);
+    draws.rows = pinned_for_kernels(c, staged);
+    draws.count = least_of_two(c->head.outputs, d->embedding.outputs);
+    launch_draws(c, draws, 1);
 }
 
 /* One call of a drafter. Its first step has `count` rows, and each further step has one. */
@@ -85,7 +79,7 @@ typedef struct {
      * the tokens of all rows, which are known up to the draws, one more token, and `draws` floats. The draws fill in
      * the last tokens, and their confidences. */
     float *inputs;
-    const Sampling *sampling; /* its `place` is that of the first draw */
+    const Sampling *sampling; /* without adjustments; its `place` is that of the first draw */
     float *logits;            /* receives those of the last step; may be null */
     int32_t count;
     int32_t steps; /* with 0, the rows only extend the KV cache of a drafter that has one layer */
@@ -108,6 +102,7 @@ void meshmoe_gpu_draft(Gpu *c, const Gpu *served, const Drafter *d, const Draft 
     room_for_use(c, DRAFT_INPUTS, inputs.bytes);
     room_for_use(c, DRAFT_PAIRS, 4 * padded(2 * n) * draft->count * streams);
     uint8_t *back = pinned(c, STAGED_BACK, 8 * (int64_t)greater_of(1, draft->draws));
+    GpuDraw *staged_draws = (GpuDraw *)(void *)pinned(c, STAGED_DRAWS, draft->draws * (int64_t)sizeof(GpuDraw));
     int32_t *tokens = AT(int32_t, DRAFT_INPUTS) + hidden_floats;
     int32_t *drawn = tokens + token_count - draft->draws;
     float *confidences = AT(float, DRAFT_INPUTS) + hidden_floats + token_count;
@@ -135,7 +130,8 @@ void meshmoe_gpu_draft(Gpu *c, const Gpu *served, const Drafter *d, const Draft 
         forward_layers(c, &b, d->first_layer, m->layer_count, wanted, 1, 0);
         const int later = step - (draft->steps - draft->draws);
         if (later >= 0) {
-            draw_draft_gpu(c, d, draft->sampling, later, drawn + later, confidences + later);
+            const GpuDraws to = {.tokens = drawn + later, .confidences = confidences + later};
+            draw_draft_gpu(c, d, *draft->sampling, later, staged_draws + later, to);
         }
         if (step + 1 < draft->steps) {
             pass_on_gpu(c, d, &in, b.count, AT(float, DRAFT_INPUTS));

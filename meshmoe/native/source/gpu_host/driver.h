@@ -70,6 +70,7 @@ enum {
     ADD_NARROW,
     CAP,
     STORE_RING,
+    CONVERT,
     NORM_AND_SCORE,
     ROUTE,
     JOIN,
@@ -104,7 +105,7 @@ enum {
     RESTART_LOOP,
     CLIP_HEADS,
     BEGIN_DRAFT,
-    DRAW_DRAFT,
+    DRAW,
     GENERAL
 };
 enum {

@@ -14,6 +14,7 @@
  *     offload/    stores experts in GPU memory, uploads them, and streams or computes those that are only in RAM
  *     forward.h   launches the layers of a pass, directly or as graphs
  *     remote.h    computes experts for peers
+ *     outcome.h   converts hidden states to and from the wire's type, and samples tokens
  *     drafts.h    runs an MTP layer or an assistant with the functions of this file
  *     encoder.h   runs the layers of a vision encoder or an embedding model
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
@@ -23,6 +24,7 @@
  * concurrently. */
 #pragma once
 #include "gpu_host/forward.h"
+#include "gpu_host/outcome.h"
 
 /* Return the shared memory per thread block without which some pass of this model would fail. Launches that are not
  * counted here size themselves to fit in 32 KiB. */
@@ -55,7 +57,7 @@ int64_t meshmoe_gpu_needed_shared_bytes(Gpu *c, int begin, int end) {
 /* The hidden states that pass between layers: x, the streams of hyper-connections, or the sums of attention
  * residuals. */
 typedef struct {
-    float *host;
+    void *host;
     int use;
     int64_t bytes;
     int64_t weights_bytes; /* of the weights that follow streams, which a layer needs until its end */
@@ -331,7 +333,15 @@ static const int32_t *send_rows_and(Gpu *c, const Workspace *b, int begin, int e
 }
 /* Upload the rows and hidden states of a pass that begins while the GPU is idle. */
 static const int32_t *send_rows(Gpu *c, const Workspace *b, int begin, int end) {
-    return send_rows_and(c, b, begin, end, between_of(c->model, b->x, b->streams, b->count), &(int64_t){0});
+    const Between x = between_of(c->model, b->x, b->streams, b->count);
+    if (!b->input) {
+        return send_rows_and(c, b, begin, end, x, &(int64_t){0});
+    }
+    const Between wire = {(void *)b->input, WIRE, b->count * wire_row_bytes(c->model), 0};
+    room_for_use(c, WIRE, wire.bytes);
+    const int32_t *wanted = send_rows_and(c, b, begin, end, wire, &(int64_t){0});
+    widen_rows_gpu(c, x.use, b->count);
+    return wanted;
 }
 /* If a call ends in a later round of a loop, download the previous round's sums. */
 static void fetch_previous_sums(Gpu *c, Workspace *b) {
@@ -403,6 +413,7 @@ static const int32_t *begin_pass(Gpu *c, Workspace *b, int begin, int end) {
         send_replayed(c, b);
     }
     const int32_t *wanted = send_rows(c, b, begin, end);
+    b->input = 0;
     if (b->visit && !c->error) {
         SEND(LAYER_INPUTS, b->layer_inputs, previous_sums_bytes(m, rows));
     }
@@ -466,10 +477,18 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         return found;
     }
     const int args = found == m->layer_count && count;
+    const int has_result = b->result && found == b->result_at;
+    if (has_result) {
+        x = (Between){b->result, WIRE, narrow_rows_gpu(c, b, x.use), 0};
+    }
+    const int samples = args && b->sampling;
+    if (samples) {
+        sample_gpu(c, b, count, (int32_t *)(void *)logits_back);
+    }
     transfer(c, 0,
              (GpuCopies){{{x_back, AT(void, x.use), x.bytes},
                           {chosen_back, AT(void, CHOSEN), moe_bytes},
-                          {logits_back, AT(void, LOGITS), args ? logit_bytes : 0}}});
+                          {logits_back, AT(void, LOGITS), args && !samples ? logit_bytes : 0}}});
     const int64_t picks_bytes = picks_between(m, b, found);
     b->picks_known = picks_bytes != 0;
     if (picks_bytes) {
@@ -479,16 +498,20 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     pump_uploads(c);
     TRY(c->driver.wait(c->driver.stream));
     c->is_unsettled = 0;
+    if (samples) {
+        keep_tokens(c, b, count, (const int32_t *)(const void *)logits_back);
+    }
     if (c->error) {
         return NO_MEMORY;
     }
     parallel_copy(b->threads, x.host, x_back, x.bytes);
+    b->result = has_result ? 0 : b->result;
     for (int i = c->pass->begin, visit = c->pass->first_visit; i != found || visit != b->visit;
          i = next_layer(m, i, visit)) {
         keep_routing(m, b, i, chosen_back); /* that of other layers stays unchanged */
         visit = next_visit(m, i, visit);
     }
-    if (args) {
+    if (args && !samples) {
         parallel_copy(count > 1 ? b->threads : 0, b->logits, logits_back, logit_bytes);
     }
     return found;

@@ -5,13 +5,22 @@
 #pragma once
 #include "relay/experts.h"
 
-/* Set the function that runs layers, and its first argument `of`. If `run` is null, all calls are refused. */
-void meshmoe_relay_compute(Relay *r, const Model *model, void *run, const void *of, ThreadPool *threads) {
-    r->model = model;
-    r->run = (RunLayers)run;
-    r->serve = !run ? 0 : run == (void *)meshmoe_run ? serve_on_processor : (ServeExperts)(void *)meshmoe_gpu_serve;
-    r->run_of = of;
+/* Compute with `count` GPUs, whose layers end at `ends`, or with 0 on the CPU. Returns 0 if memory runs out. */
+int meshmoe_relay_compute(Relay *r, const Model *model, Gpu *const *gpus, const int32_t *ends, int count,
+                          ThreadPool *threads) {
+    RelayDevice *devices = malloc(sizeof *devices * (size_t)(count + 1));
+    free(r->devices);
+    r->devices = devices;
+    r->model = devices ? model : 0;
     r->b.threads = threads;
+    if (!devices) {
+        return 0;
+    }
+    for (int i = 0; i < count; i++) {
+        devices[i] = (RelayDevice){(RunLayers)meshmoe_gpu_run, (ServeExperts)meshmoe_gpu_serve, gpus[i], ends[i]};
+    }
+    devices[count] = (RelayDevice){(RunLayers)meshmoe_run, serve_on_processor, model, model->layer_count};
+    return 1;
 }
 
 /* -- layers of a decode step --------------------------------------------------------------------------------------- */
@@ -22,21 +31,13 @@ typedef struct {
     RelayHead head;
     const RelayHop *hops;
     const RelaySequence *sequences;
+    const RelayOutcome *outcome;
     const uint8_t *rows;
     const uint8_t *chosen;
     int64_t times_bytes; /* of the earlier nodes' times, which end the message */
     PreparedSequence *known[RELAY_ROWS];
 } RelayStep;
 
-static int width_of(const Model *m) { /* floats per row between two layers */
-    if (m->sum_count) {
-        return m->hidden * m->sum_count;
-    }
-    return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
-}
-static float *between_layers(const Model *m, const Workspace *b, int row) {
-    return (m->sum_count || m->layers->streams ? b->streams : b->x) + row * padded(width_of(m));
-}
 static int moe_between(const Model *m, int begin, int end) {
     int count = 0;
     for (int i = begin; i < end; i++) {
@@ -44,6 +45,7 @@ static int moe_between(const Model *m, int begin, int end) {
     }
     return count;
 }
+static int samples_here(const RelayStep *s) { return s->head.hops == 1 && s->outcome->sampling_bytes; }
 /* Parse a step. Returns 0 if the message is malformed. */
 static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     const int64_t size = message->size;
@@ -61,9 +63,17 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     s->message = message;
     s->hops = (const RelayHop *)(const void *)(next + sizeof *h);
     s->sequences = (const RelaySequence *)(const void *)(s->hops + h->hops);
-    s->rows = (const uint8_t *)(s->sequences + h->sequences);
+    s->outcome = (const RelayOutcome *)(const void *)(s->sequences + h->sequences);
+    const uint8_t *sampling = (const uint8_t *)(s->outcome + 1);
+    if (sampling - next > size || s->outcome->sampling_bytes < 0 ||
+        s->outcome->sampling_bytes > size - (sampling - next)) {
+        return 0;
+    }
+    s->rows = sampling + s->outcome->sampling_bytes;
     const int64_t before = s->rows - next;
-    if (before > size) {
+    if (samples_here(s) &&
+        (s->hops->end != r->model->layer_count ||
+         !meshmoe_is_sampling((const void *)sampling, s->outcome->sampling_bytes, h->rows, r->model->head.outputs))) {
         return 0;
     }
     int rows = 0;
@@ -73,7 +83,7 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
         }
         rows += s->sequences[i].rows;
     }
-    const int64_t row_bytes = s->hops->begin ? (int64_t)width_of(r->model) * (int64_t)float_bytes(r->model->dtype) : 4;
+    const int64_t row_bytes = s->hops->begin ? wire_row_bytes(r->model) : 4;
     s->chosen = s->rows + h->rows * row_bytes;
     s->times_bytes = size - before - h->rows * (row_bytes + 2LL * h->moe_layers * r->model->top_k);
     return rows == h->rows && s->times_bytes >= 0 && s->times_bytes < 4 * RELAY_NODES && !(s->times_bytes % 4) &&
@@ -104,20 +114,19 @@ static int find_prepared(Relay *r, RelayStep *s) {
     return 1;
 }
 
-/* Forward one step's results to the next node, or back to its home node. Its rows start at row `first` of the batch. */
-static void send_on(Relay *r, const RelayStep *s, int first, float took_s) {
+/* Forward one step's results to the next node, or back to its home node. Its rows start at row `first` of the batch.
+ * `tokens` are those that have been sampled for it. */
+static void send_on(Relay *r, const RelayStep *s, int first, const int32_t *tokens, float took_s) {
     const Model *m = r->model;
     const Workspace *b = &r->b;
-    const int width = width_of(m);
+    const int width = between_width(m);
     const int begin = s->hops->begin;
     const int own = moe_between(m, begin, s->hops->end);
     const int rows = s->head.rows;
     const int last = s->head.hops == 1;
     const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
     const int64_t picks_before = 2LL * s->head.moe_layers * rows * m->top_k;
-    const int64_t most = (int64_t)sizeof(RelayHead) + s->head.hops * (int64_t)sizeof(RelayHop) +
-                         s->head.sequences * (int64_t)sizeof(RelaySequence) + rows * row_bytes + picks_before +
-                         2LL * own * rows * m->top_k + s->times_bytes + 4;
+    const int64_t most = s->message->size + rows * (row_bytes + 4) + 2LL * own * rows * m->top_k + 4;
     uint8_t *made = malloc((size_t)most);
     uint8_t *next = made;
     if (!made) {
@@ -132,12 +141,15 @@ static void send_on(Relay *r, const RelayStep *s, int first, float took_s) {
     memcpy(next, &head, sizeof head);
     next += sizeof head;
     if (!last) {
-        memcpy(next, s->hops + 1, sizeof(RelayHop) * (size_t)head.hops);
-        next += sizeof(RelayHop) * (size_t)head.hops;
-        memcpy(next, s->sequences, sizeof(RelaySequence) * (size_t)head.sequences);
-        next += sizeof(RelaySequence) * (size_t)head.sequences;
+        const size_t passed_bytes = (size_t)(s->rows - (const uint8_t *)(s->hops + 1));
+        memcpy(next, s->hops + 1, passed_bytes);
+        next += passed_bytes;
     }
-    for (int i = first; i < first + rows; i++, next += row_bytes) {
+    if (samples_here(s)) {
+        memcpy(next, tokens, 4 * (size_t)rows);
+        next += 4 * rows;
+    }
+    for (int i = first; i < first + rows && (!last || s->outcome->wants_hidden); i++, next += row_bytes) {
         put_numbers(m->dtype, next, between_layers(m, b, i), width);
     }
     memcpy(next, s->chosen, (size_t)picks_before);
@@ -159,14 +171,49 @@ static void send_on(Relay *r, const RelayStep *s, int first, float took_s) {
     free(made);
 }
 
+/* Run layers for the relay's batch, on each device in turn. Returns 0 on failure. */
+static int run_on_devices(Relay *r, int begin, int end) {
+    while (begin < end) {
+        const RelayDevice *device = device_of(r, begin);
+        const int stop = least_of_two(end, device->end);
+        if (device->run(device->of, &r->b, begin, stop) != stop) {
+            return 0;
+        }
+        begin = stop;
+    }
+    return 1;
+}
+/* Like run_on_devices(), and then sample for the steps that ask for it. */
+static int run_and_sample(Relay *r, const RelayStep *steps, int count) {
+    size_t bytes = 0;
+    for (const RelayStep *s = steps; s < steps + count; s++) {
+        bytes += samples_here(s) ? (size_t)s->outcome->sampling_bytes : 0;
+    }
+    uint8_t *list = malloc(bytes + 1);
+    uint8_t *next = list;
+    for (const RelayStep *s = steps; s < steps + count && list; s++) {
+        if (samples_here(s)) {
+            memcpy(next, s->outcome + 1, (size_t)s->outcome->sampling_bytes);
+            next += s->outcome->sampling_bytes;
+        }
+    }
+    r->b.sampling = (const Sampling *)(const void *)list;
+    const int done = list && run_on_devices(r, steps->hops->begin, steps->hops->end);
+    r->b.sampling = 0;
+    free(list);
+    return done;
+}
 /* Run several steps for the same layer range as one batch. Returns 0 on failure. */
 static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
     const Model *m = r->model;
     Workspace *b = &r->b;
     const int begin = steps->hops->begin;
-    const int end = steps->hops->end;
-    const int width = width_of(m);
-    if (!meshmoe_fit(b, m, rows, 1)) {
+    const int width = between_width(m);
+    int sampled = 0;
+    for (const RelayStep *s = steps; s < steps + count; s++) {
+        sampled += samples_here(s) * s->head.rows;
+    }
+    if (!meshmoe_fit(b, m, rows, sampled)) {
         return 0;
     }
     int at = 0;
@@ -176,6 +223,7 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
             const PreparedSequence *p = s->known[t];
             for (int i = 0; i < s->sequences[t].rows; i++, at++) {
                 b->rows[at] = p->rows[s->sequences[t].length + i - p->first];
+                b->rows[at].wants_logits = samples_here(s);
                 if (begin) {
                     take_numbers(m->dtype, given, width, between_layers(m, b, at));
                     given += (int64_t)width * (int64_t)float_bytes(m->dtype);
@@ -189,7 +237,7 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
             }
         }
     }
-    return r->run && r->run(r->run_of, b, begin, end) == end;
+    return run_and_sample(r, steps, count);
 }
 
 static int same_layers(const RelayHop *a, const RelayHop *b) { return a->begin == b->begin && a->end == b->end; }
@@ -265,6 +313,7 @@ static int run_steps(Relay *r) {
     if (done) {
         note_chosen(r, steps->hops);
     }
+    int sampled = 0;
     for (int i = 0, first = 0; i < count; first += steps[i++].head.rows) {
         RelayStep *s = steps + i;
         for (int t = 0; t < s->head.sequences; t++) {
@@ -273,7 +322,8 @@ static int run_steps(Relay *r) {
             p->least = p->least < 0 ? p->least : s->sequences[t].length;
         }
         if (done) {
-            send_on(r, s, first, count == 1 ? 1e-9f * (float)took : 0.f);
+            send_on(r, s, first, r->b.tokens + sampled, count == 1 ? 1e-9f * (float)took : 0.f);
+            sampled += samples_here(s) * s->head.rows;
         } else {
             refuse(r, &s->head);
         }
@@ -291,8 +341,8 @@ void meshmoe_relay_run(Relay *r) {
     }
 }
 
-/* Serve calls as they arrive, until a reply arrives or meshmoe_relay_rouse is called. The compute thread runs this
- * while it is idle. */
+/* Serve calls as they arrive, until a reply arrives, meshmoe_relay_rouse is called, or there are steps to report. The
+ * compute thread runs this while it is idle. */
 void meshmoe_relay_wait(Relay *r) {
     for (int over = 0; !over;) {
         pthread_mutex_lock(&r->lock);
@@ -304,6 +354,7 @@ void meshmoe_relay_wait(Relay *r) {
         pthread_mutex_unlock(&r->lock);
         if (!over) {
             meshmoe_relay_run(r);
+            over = r->reports_steps && r->chosen_rows;
         }
     }
 }

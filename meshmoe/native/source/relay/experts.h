@@ -42,7 +42,8 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
         return 0;
     }
     const Expert *experts[RELAY_ROWS * CHOSEN_MAX];
-    int here = r->serve && meshmoe_fit(&r->b, m, h->rows, 0);
+    const RelayDevice *device = device_of(r, at);
+    int here = meshmoe_fit(&r->b, m, h->rows, 0);
     for (int i = 0; i < h->experts; i++) {
         if (numbers[i] < 0 || numbers[i] >= l->expert_count || starts[i + 1] <= starts[i] || starts[i + 1] > h->pairs) {
             return 0;
@@ -63,7 +64,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     }
     const int64_t size = (int64_t)sizeof(RelayHead) + 8 + h->pairs * row_bytes;
     uint8_t *made = here ? malloc((size_t)size) : 0;
-    if (!made || !r->serve(r->run_of, &r->b, at, experts, starts, h->experts, from, r->b.normed, r->b.outputs)) {
+    if (!made || !device->serve(device->of, &r->b, at, experts, starts, h->experts, from, r->b.normed, r->b.outputs)) {
         free(made);
         refuse(r, (const RelayHead *)(const void *)h);
         return 1;

@@ -38,10 +38,11 @@ typedef struct { /* functions of the libzmq that pyzmq has loaded */
     int (*send)(void *socket, const void *from, size_t size, int flags);
 } Zmq;
 
-/* The header of a step. It is followed by a RelayHop for each remaining node, a RelaySequence for each sequence, the rows'
- * hidden states (or int32 token ids, if the next layer is the first), the experts selected so far as int16 [MoE
- * layers][rows][top k], and the float32 seconds that each earlier node has computed, or 0 if the step shared its pass. A
- * reply is this header followed by the last three. */
+/* The header of a step. It is followed by a RelayHop for each remaining node, a RelaySequence for each sequence, a
+ * RelayOutcome with its list of Samplings, the rows' hidden states (or int32 token ids, if the next layer is the first),
+ * the experts selected so far as int16 [MoE layers][rows][top k], and the float32 seconds that each earlier node has
+ * computed, or 0 if the step shared its pass. A reply is this header, the int32 tokens and the hidden states as far as
+ * the RelayOutcome has asked for them, and the last two. */
 typedef struct {
     uint32_t magic;
     int32_t kind;
@@ -63,6 +64,11 @@ typedef struct {
     int32_t length; /* tokens before these rows */
     int32_t rows;
 } RelaySequence;
+/* What the last node returns. */
+typedef struct {
+    int32_t sampling_bytes; /* of the Samplings that follow, one for each row; with 0, it computes no head */
+    int32_t wants_hidden;
+} RelayOutcome;
 
 /* The header of an expert call. It is followed by the expert indices, int32 [experts]; the start of each expert's
  * pairs, int32 [experts + 1]; each pair's row, int32 [pairs]; and the rows' hidden states. The reply has the compute
@@ -116,6 +122,13 @@ typedef struct {
 typedef int (*RunLayers)(const void *of, Workspace *b, int begin, int end);
 typedef int (*ServeExperts)(const void *of, Workspace *b, int at, const Expert *const *experts, const int32_t *starts,
                             int count, const int32_t *from, const float *x, float *y);
+/* The CPU or a GPU, which computes the layers after those of the previous device. */
+typedef struct {
+    RunLayers run;
+    ServeExperts serve;
+    const void *of; /* the Model, or the Gpu that holds it */
+    int end;
+} RelayDevice;
 typedef struct {
     PreparedSequence sequences[RELAY_SEQUENCES];
     volatile int32_t steps_waiting;
@@ -127,16 +140,15 @@ typedef struct {
     /* The experts selected by the latest rows of peers' steps, [MoE layers][RELAY_ROWS][top k]. Python owns this
      * memory. */
     int32_t *chosen;
-    int64_t chosen_rows; /* total rows recorded in `chosen` */
+    int64_t chosen_rows;   /* total rows recorded in `chosen` */
+    int64_t reports_steps; /* whether Python wants `chosen` after every step, to choose the experts for a GPU */
     /* Python does not read the remaining fields. */
     Zmq zmq;
     char node[NAME_BYTES];
     uint64_t version;
     volatile int32_t *stop; /* the stop flag, set to get the compute thread's attention */
     const Model *model;
-    RunLayers run;
-    ServeExperts serve;
-    const void *run_of; /* the Model, or the Gpu that holds it */
+    RelayDevice *devices; /* in the order of their layers */
     Workspace b;
     pthread_mutex_t lock; /* protects the fields below */
     pthread_cond_t there;
@@ -177,7 +189,15 @@ void meshmoe_relay_free(Relay *r) {
     drop_all(&r->answers);
     meshmoe_clear(&r->b);
     free(r->members);
+    free(r->devices);
     free(r);
+}
+static const RelayDevice *device_of(const Relay *r, int layer) {
+    const RelayDevice *device = r->devices;
+    while (layer >= device->end) {
+        device++;
+    }
+    return device;
 }
 /* -- peers; safe on any thread ------------------------------------------------------------------------------------- */
 

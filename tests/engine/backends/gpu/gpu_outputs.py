@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import torch
 
+from meshmoe.engine.backends.batch import Wanted
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.generation import GenerationStats
+from meshmoe.engine.generation import GenerationStats, SamplingParams
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill
 from meshmoe.lab.models.random_gguf import (
@@ -24,6 +26,7 @@ from meshmoe.lab.models.random_gguf import (
     quantized_tensors,
     write_random_gguf,
 )
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
 
@@ -83,3 +86,36 @@ def different(model, pool, gpu, passes, **sizes):
     ours = outputs(residents, passes, **sizes)
     theirs = outputs(ResidentExperts(model, pool), passes, **sizes)
     return [counts for counts, *pair in zip(passes, ours, theirs, strict=True) if not torch.equal(*pair)]
+
+
+def check_stages(family, tmp_path, gpu, dtype=torch.bfloat16):
+    """A prompt passes through two stages in the wire's type, and the second returns two rows and a token."""
+    checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path))
+    model = load_model(checkpoint, dtype)
+    native = model.native
+    pool = resident_pool(model, checkpoint)
+    layers = len(native.layers)
+    cut = next((at for at in range(1, layers) if at not in native.tied), layers)
+    sampling = Sampler(SamplingParams(temperature=1.0, top_p=0.9, seed=5), ()).describe()
+
+    def through_stages(residents):
+        with ThreadPool(1) as threads:
+            engine = NativeBackend(residents, None, 16 << 20, threads)
+            batch = engine.batch(_Alone())
+            found = []
+            for begin, end, wanted in ((0, cut, Wanted()), (cut, layers, Wanted(sampling, [3, 19]))):
+                sequence = engine.sequence()
+                rows = [Row(sequence, 3 + at, GenerationStats(), False, bool(begin) and at == 19) for at in range(20)]
+                found.append(batch.compute_layers(rows, begin, end, [one.hidden for one in found], wanted))
+            batch.close()
+        return found
+
+    residents = GpuResidentExperts(native, pool, equal_shares(native, 4 << 30, gpu))
+    while fill(residents):
+        pass
+    first, last = through_stages(residents)
+    expected_first, expected_last = through_stages(ResidentExperts(native, pool))
+    assert (len(first.hidden), len(last.hidden), len(last.tokens)) == (20, 2, 1)
+    assert torch.equal(first.hidden, expected_first.hidden)
+    assert torch.equal(last.hidden, expected_last.hidden)
+    assert last.tokens == expected_last.tokens

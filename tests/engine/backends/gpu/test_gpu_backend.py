@@ -41,6 +41,7 @@ from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_loading import loaded
+from tests.engine.backends.gpu.gpu_outputs import check_stages
 from tests.engine.batches import IDS
 from tests.engine.support import Scattered, complete, pool_of
 from tests.variants import slow_except
@@ -412,6 +413,18 @@ DIVIDED = ("qwen3_moe", "deepseek_v3", "glm_moe_dsa", "minimax_m3_vl_text", "qwe
 def test_several_gpus_write_the_librarys_bits(family, gpus):
     """Each has a part of the layers; what is between them passes through the box."""
     assert differences(family, *gpus) == []
+
+
+@pytest.mark.parametrize(
+    ("family", "dtype"),
+    [
+        ("qwen3_moe", torch.bfloat16),
+        *(pytest.param("qwen3_moe", dtype, marks=pytest.mark.slow) for dtype in (torch.float16, torch.float32)),
+        *(pytest.param(family, torch.bfloat16, marks=pytest.mark.slow) for family in ("gemma4_text", "inkling2_text")),
+    ],
+)
+def test_hidden_states_enter_and_leave_a_gpu_in_the_wires_type(family, dtype, gpu, tmp_path):
+    check_stages(family, tmp_path, gpu, dtype)
 
 
 def test_logits_can_be_all_that_peers_leave(qwen, gpus):

@@ -134,7 +134,7 @@ def test_a_layer_is_uploaded_by_its_first_pass_and_freed_when_it_is_unused(qwen,
         assert gpu.free_bytes() >= free_bytes + sum(model.native.layer_bytes[1:])
         launched = dict(gpu.most_bytes)
         gpu.most_bytes.clear()
-        found = library().meshmoe_gpu_run(residents.run_by[1], byref(batch.workspace), 0, count)
+        found = library().meshmoe_gpu_run(*residents.gpu_ends, byref(batch.workspace), 0, count)
         assert (found, gpu.most_bytes) == (NO_MEMORY, {}), "the relay hands such a step to Python"
         assert launched
 

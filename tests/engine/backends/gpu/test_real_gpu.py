@@ -37,10 +37,11 @@ from tests.engine.backends.gpu.gpu_offload import (
     pin_now,
     run_passes,
 )
-from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
+from tests.engine.backends.gpu.gpu_outputs import DECODE, check_stages, different, outputs, small_model
 from tests.engine.backends.native.windows import compare
 from tests.native.encoders import ENCODERS, PUBLISHED_ENCODERS, check_gpu
 from tests.native.gpu.gpu_attention import GPU_SHAPES, has_the_librarys_bits
+from tests.native.gpu.gpu_sampling import check_close_cases, check_sampling
 from tests.native.schemes import SCHEMES
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
 from tests.replicas.models import REPLICAS
@@ -99,6 +100,17 @@ def test_right_and_wrong_drafts_give_the_tokens_of_no_drafts(family, gpu, tmp_pa
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_drafts_read_embeddings_of_every_format(scheme, gpu):
     check_embedding(scheme, gpu)
+
+
+@pytest.mark.parametrize("size", [1301, 151_936, 262_144])
+def test_bits_of_sampling(size, gpu):
+    check_sampling(gpu, size, turns=20)
+    check_close_cases(gpu)
+
+
+@pytest.mark.parametrize("family", GPU_FAMILIES)
+def test_bits_of_hidden_states_between_stages(family, gpu, tmp_path):
+    check_stages(family, tmp_path, gpu)
 
 
 def test_bits_of_float16_tensor_cores(gpu):

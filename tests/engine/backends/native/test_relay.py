@@ -17,8 +17,11 @@ from meshmoe.core.messages import LayerRange, SequenceRows
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.relay import Relay, pack_hops
 from meshmoe.engine.backends.native.residents import ResidentExperts
+from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.remote_interface import PassRows
 from meshmoe.engine.runtime.job import StopFlag
+from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool, WorkspaceTable, library
@@ -26,6 +29,14 @@ from tests.engine.support import pool_of
 
 HERE, THERE = NodeId("here"), NodeId("there")
 HOPS = pack_hops((LayerRange(HERE, 1, 2), LayerRange(THERE, 2, 3)))
+
+
+def step_of(sequence, *, samples=False):
+    rows = range(sequence.rows)
+    if not samples:
+        return PassRows([sequence], [], True, rows, len(rows), may_relay=True)
+    sampling = Sampler(SamplingParams(temperature=1.0, presence_penalty=1.0, seed=1), ()).describe([5]) * len(rows)
+    return PassRows([sequence], [], True, (), len(rows), may_relay=True, sampled=rows, sampling=sampling)
 
 
 class Ends:
@@ -49,7 +60,7 @@ class Ends:
         self.asker.follow(HERE, self.inlet.underlying)
         self.table = WorkspaceTable()
         self.workspace = ctypes.addressof(self.table)
-        assert library().meshmoe_fit(self.workspace, ctypes.byref(engine.residents.model), 2, 0)
+        assert library().meshmoe_fit(self.workspace, ctypes.byref(engine.residents.model), 2, 2)
         chosen, top_k = ctypes.cast(self.table.chosen, ctypes.POINTER(ctypes.c_int32)), engine.sizes.top_k
         chosen[0], chosen[top_k], chosen[top_k + 1] = 2, 2, 5  # one expert computes both rows, one the second
 
@@ -106,7 +117,7 @@ def changes_of(message, count=400):
 
 def test_steps_that_are_cut_or_changed_are_refused(ends):
     """Every count in a message is looked at before it is used; no text is known, so nothing is computed."""
-    sent_bytes = ends.asker.ask_layers(ends.workspace, HOPS, [SequenceRows(7, 33, 2)], 9)
+    sent_bytes = ends.asker.ask_layers(ends.workspace, HOPS, step_of(SequenceRows(7, 33, 2), samples=True), 9)
     assert ends.asker.traffic(HERE) == (sent_bytes, 0)
     messages = changes_of(ends.asked.recv())
     ends.compute(*messages)
@@ -130,12 +141,12 @@ def test_only_the_same_weights_and_arithmetic_are_served(ends, basis):
     ends.engine.blocks.fill(text.blocks[0], torch.zeros(ends.engine.blocks.block_bytes, dtype=torch.uint8))
     text.length = text.reading = 1
     ends.relay.prepare((THERE, 7, 1, 2), 1, text)
-    assert asker.ask_layers(ends.workspace, HOPS, [SequenceRows(7, 1, 2)], 2)
+    assert asker.ask_layers(ends.workspace, HOPS, step_of(SequenceRows(7, 1, 2)), 2)
     assert asker.ask_experts(ends.workspace, 0, [2, 5], HERE, 3)
     ends.compute(ends.asked.recv(), ends.asked.recv())
     ends.relay.take_back((THERE, 7, 1, 2))
-    ends.engine.residents.called = lambda chosen, _: called.append(int((chosen >= 0).sum()))
-    ends.relay.prepare((THERE, 7, 1, 2), 4, text)
+    ends.engine.residents.relayed = lambda chosen, _: called.append(int((chosen >= 0).sum()))
+    ends.relay._serve_queued()
     expected = (3, 3, [2 * ends.engine.sizes.top_k]) if basis == b"weights" else (1, 0, [])
     assert (text.length, ends.relay.pairs, called) == expected
 
@@ -157,8 +168,12 @@ def test_answers_that_do_not_fit_are_not_taken(ends):
     for content in (b"", took + rows(2), took + rows(4), took + rows(3, torch.inf), took + rows(3, torch.nan)):
         assert ends.asker.take_experts(ends.workspace, 0, [2, 5], content) is None
 
-    def take(content, times_s=(0.5, 0.25)):
-        return ends.asker.take_layers(ends.workspace, HOPS, content + np.array(times_s, np.float32).tobytes())
+    def take(content, times_s=(0.5, 0.25), *, samples=False):
+        step = step_of(SequenceRows(7, 1, 2), samples=samples)
+        return ends.asker.take_layers(ends.workspace, HOPS, step, content + np.array(times_s, np.float32).tobytes())
+
+    for tokens, is_valid in (([0, 5], True), ([-1, 5], True), ([-3, 5], False), ([0, 1 << 20], False), ([0], False)):
+        assert (take(np.array(tokens, np.int32).tobytes() + chosen(), samples=True) is not None) == is_valid
 
     assert take(rows(2) + chosen()) == ([2 * sizes.top_k] * 2, (0.5, 0.25))
     for unusable in (0, -1, np.inf, np.nan):

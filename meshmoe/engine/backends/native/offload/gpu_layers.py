@@ -137,9 +137,7 @@ class GpuLayers:
         """Call `GpuModel.run`, after making room for its buffers and its parts of the trunk. Raises `GpuError`."""
         rows = workspace.count
         if rows < ROWS_TELLING:
-            self._short_passes += 1
-            if self._lent_bytes and self._short_passes > _SHORT_PASSES_MAX:
-                self._end_loan()
+            self.count_short_pass()
             return self.trunk.run(workspace, begin, end, self._make_room)
         self._short_passes = 0
         self._lend_to_pass(rows)
@@ -147,6 +145,12 @@ class GpuLayers:
         row_bytes = (self.gpu.working_bytes - self.gpu.guest_bytes) / rows
         self._row_bytes = min(self._row_bytes or row_bytes, row_bytes)
         return found
+
+    def count_short_pass(self) -> None:
+        """Record a pass of few rows. After several, the experts get back what long passes have borrowed."""
+        self._short_passes += 1
+        if self._lent_bytes and self._short_passes > _SHORT_PASSES_MAX:
+            self._end_loan()
 
     @property
     def _working_bytes_max(self) -> int:

@@ -122,9 +122,9 @@ class VramExperts:
         return len(self.placed) == len(self._kept)
 
     @property
-    def is_settled(self) -> bool:
-        """Whether they have all arrived too, so that `follow` has nothing to do."""
-        return self.has_all and not self._queue
+    def is_uploading(self) -> bool:
+        """Whether any are on their way, which only `follow` takes note of."""
+        return bool(self._queue)
 
     def offloads(self, layers: Collection[int]) -> bool:
         """Return whether the CPU computes some experts of these layers."""
