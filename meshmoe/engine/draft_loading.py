@@ -125,8 +125,11 @@ def move_mtp_to_gpu(backend: Backend) -> None:
 
 def draft_warning(backend: Backend, model: LoadedModel) -> str:
     """Return why a draft source is turned off or slow at present, or nothing."""
-    if isinstance(backend.mtp, AssistantDrafts) and backend.mtp.model.layers_read & ~local_layers(backend.pipelines):
-        return "the Gemma assistant is off, because the KV cache that it reads is on another node"
+    mtp = backend.mtp
+    if isinstance(mtp, AssistantDrafts) and mtp.model.layers_read & ~local_layers(backend.pipelines):
+        if mtp.model.stage_of(backend.pipelines) is None:
+            return "the Gemma assistant is off, because the two layers that it reads are on different nodes"
+        return mtp.peer_problem and f"the Gemma assistant is off: {mtp.peer_problem}"
     return "; ".join(filter(None, (_device_warning(backend), model.draft_warning, backend.draft_warning)))
 
 

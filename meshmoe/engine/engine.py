@@ -44,7 +44,7 @@ from meshmoe.engine.kvcache.disk import KvFiles
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.limits import EngineLimits, default_kv_cache_bytes, gpu_needs
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
-from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, RemoteLayers
+from meshmoe.engine.remote_interface import Drafted, DraftRequest, LayerCall, PeerStep, RemoteExperts, RemoteLayers
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread, open_compute
 from meshmoe.engine.sampling.grammar import Grammars
@@ -318,6 +318,16 @@ class Engine:
         assert self._layer_server is not None
         self._layer_server.submit(step)
 
+    def draft(self, home: NodeId, request: DraftRequest, answer: Callable[[Drafted], None]) -> None:
+        """Queue a peer's request for draft tokens. Safe on any thread. Raises like `ComputeThread.submit`."""
+        server = self._layer_server
+        assert server is not None
+
+        def ended(job: Job) -> None:
+            answer(job.outcome.value if isinstance(job.outcome, outcome.Value) else Drafted())
+
+        self.compute.submit(Priority.PEER_DECODE, lambda _: server.draft(home, request), ended=ended)
+
     def lead(self, leader: Leader | None) -> None:
         """Compute with a group from now on, or with None without one. The previous group is closed."""
         backend = self.backend
@@ -390,6 +400,13 @@ class Engine:
         if self._running or self._peer_calls or (server is not None and server.is_computing(within_s)):
             return True
         return self.is_decoding(within_s=within_s)
+
+    def is_prefilling_on_gpu(self) -> bool:
+        """Return whether a GPU computes a prompt for this node or for a peer, or waits for its next chunk."""
+        server = self._layer_server
+        is_prefilling = server is not None and server.is_prefilling
+        is_prefilling = is_prefilling or any(one.running and not one.decoding for one in self._running)
+        return is_prefilling and self.backend.gpu is not None
 
     def prepare_call(
         self, layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor

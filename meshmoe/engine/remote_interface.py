@@ -87,6 +87,35 @@ class PipelineError(Exception):
         self.forgotten = forgotten
 
 
+class DraftRequest(NamedTuple):
+    """Asks for draft tokens from the node that has the KV cache of a sequence's last layers.
+
+    Attributes:
+        layers: That node's part of the sequence's route.
+        sequence: The sequence's name.
+        position: The number of verified tokens in the KV cache.
+        hidden: ``[1, H]``, the final hidden state of the last of those.
+        tokens: The verified token that follows them, and the drafts after that.
+        drafts: The number of further tokens.
+        sampling: How to sample the first of those, as a ``SamplingTable``.
+    """
+
+    layers: LayerRange
+    sequence: int
+    position: int
+    hidden: Tensor
+    tokens: Sequence[int]
+    drafts: int
+    sampling: bytes
+
+
+class Drafted(NamedTuple):
+    """The answer to a `DraftRequest`: tokens with their probabilities, or none and perhaps a lasting reason."""
+
+    tokens: Sequence[tuple[int, float]] = ()
+    problem: str = ""
+
+
 class RemoteLayers(Protocol):
     """Runs layer ranges on other nodes."""
 
@@ -113,6 +142,9 @@ class RemoteLayers(Protocol):
         Returns:
             A function that abandons the call, and returns whether it was still pending.
         """
+
+    def draft(self, request: DraftRequest, done: Callable[[Drafted], None]) -> Callable[[], bool]:
+        """Like `run_pipeline`, but ask for draft tokens. If the node fails or is late, there are none."""
 
 
 class PeerStep(NamedTuple):

@@ -9,8 +9,8 @@ Multi-token prediction (MTP):
   model's folder (such as ``Q4_K_M/``), or in a folder ``MTP/``. ``--draft-model FILE`` names one elsewhere.
 - The file is downloaded with the model, or fetched from peers.
 - Other families' MTP layers are not supported. ``meshmoe status`` says why a layer is not used.
-- Gemma 4 has an *assistant* instead: an ``mtp-MODEL.gguf``, or ``--draft-model google/gemma-4-E2B-it-assistant``. It is
-  off while the model's last layers are on another node or on a GPU.
+- Gemma 4 has an *assistant* instead: an ``mtp-MODEL.gguf``, or ``--draft-model google/gemma-4-E2B-it-assistant``. It
+  runs on the node that has the model's last layers.
 - The CPU computes the layer in 4 bits, which takes 0.8 GB for Qwen3.6-35B-A3B. It is not loaded if memory is short, or
   with ``--drafts lookup`` or ``--drafts off``.
 

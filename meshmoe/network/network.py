@@ -61,6 +61,8 @@ from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import (
     CallCancel,
     CallFailed,
+    DraftCall,
+    DraftReply,
     ExpertCall,
     ExpertMoved,
     ExpertReply,
@@ -75,7 +77,7 @@ from meshmoe.transport.zmq.transport import ZmqTransport, open_zmq_transport
 logger = logging.getLogger(__name__)
 
 _LATER_MESSAGES = (
-    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, PipelineProgress),
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, PipelineProgress, DraftCall, DraftReply),
     *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
 )
 """Messages that a node can answer only while its shared model is open."""
@@ -348,6 +350,8 @@ class Network:
                 self.messenger.try_post(parcel.sender, Lane.DATA, failed)
             case PipelineCall(id=call, home=home):
                 self.messenger.try_post(NodeId(home), Lane.DATA, PipelineFailed(id=call, reason="busy"))
+            case DraftCall(id=call):
+                self.messenger.try_post(parcel.sender, Lane.DATA, DraftReply(id=call))
 
 
 def _decided_digest(view: NodeView) -> str | None:

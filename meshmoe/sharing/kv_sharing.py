@@ -51,6 +51,7 @@ class KvSharing:
             rates,
             network.pacer.queue,
             computing=partial(engine.is_computing, within_s=_BETWEEN_CHUNKS_S),
+            prefilling_on_gpu=engine.is_prefilling_on_gpu,
         )
         offers = mode in ("on", "offer")
         receives = mode in ("on", "receive")

@@ -67,6 +67,8 @@ class KvRead(CallMessage, frozen=True, tag="kv_read"):
     """Whether the sequence uses the long-context RoPE frequencies."""
     state: bool = False
     """Whether the recurrent states at the blocks' ends are meant."""
+    paced: bool = False
+    """Whether this is for a standby copy, which must not interrupt a GPU's prefill."""
 
 
 class KvData(CallMessage, frozen=True, tag="kv_data"):
@@ -76,6 +78,8 @@ class KvData(CallMessage, frozen=True, tag="kv_data"):
     """Whether the sender is generating tokens, so that standby copies should slow down."""
     computing: bool = False
     """Whether it computes for any request, which slows them down less."""
+    deferred: bool = False
+    """Whether the read was paced, and must be repeated because the sender's GPU is still prefilling."""
 
 
 class KvPull(CallMessage, frozen=True, tag="kv_pull"):

@@ -262,6 +262,38 @@ class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):
     """``forgotten`` means that a sequence's KV cache is gone and must be prefilled again."""
 
 
+DRAFT_TOKENS_MAX = 64
+
+type _DraftTokens = Annotated[tuple[Annotated[int, Meta(ge=0, lt=1 << 31)], ...], Meta(max_length=DRAFT_TOKENS_MAX)]
+
+
+class DraftCall(CallMessage, frozen=True, tag="draft"):
+    """Asks the last node of a pipeline for draft tokens of a Gemma assistant, which reads its KV cache. Data lane.
+
+    It has one tensor ``[1, H]``, the last hidden state of the token before ``position``.
+    """
+
+    layers: LayerRange
+    sequence: Annotated[int, Meta(ge=0, lt=1 << 62)]
+    position: Annotated[int, Meta(ge=1, lt=1 << 32)]
+    tokens: _DraftTokens
+    """The last verified token, which is at that position, and the drafts that already follow it."""
+    count: Annotated[int, Meta(ge=1, le=DRAFT_TOKENS_MAX)]
+    sampling: Annotated[bytes, Meta(max_length=SAMPLING_BYTES_MAX)]
+    """How to sample the first new token, as in a `PipelineCall`, but without adjustments."""
+    basis: BasisDigest = b""
+
+
+class DraftReply(CallMessage, frozen=True, tag="drafted"):
+    """The result of a `DraftCall`. Data lane. It has no tokens if the node cannot draft."""
+
+    tokens: _DraftTokens = ()
+    confidences: Annotated[tuple[Annotated[float, Meta(ge=0, le=1)], ...], Meta(max_length=DRAFT_TOKENS_MAX)] = ()
+    """The probability that the assistant gave to each token."""
+    problem: ShortText = ""
+    """Why the node cannot draft for any request, if that is so."""
+
+
 EXPERTS_PER_CHUNK_MAX = 256
 
 
@@ -447,6 +479,8 @@ RUNTIME_MESSAGES = (
     PipelineProgress,
     PipelineReply,
     PipelineFailed,
+    DraftCall,
+    DraftReply,
     UnitRequest,
     UnitChunk,
     UnitLacking,

@@ -63,6 +63,9 @@ class StepRelay(Protocol):
     def prepare(self, key: RelayKey, call: int, sequence: KvSequence) -> None:
         """Hand a peer's sequence to the relay for its next decode steps."""
 
+    def length_of(self, key: RelayKey) -> int | None:
+        """Return the number of tokens that a prepared sequence has now, or None if the relay does not have it."""
+
     def take_back(self, key: RelayKey) -> None:
         """Take a sequence back from the relay, with the tokens that it has added."""
 

@@ -224,7 +224,7 @@ class Batch(ABC):
             if needs_head and self._wanted.sampling:
                 self.tokens = self._tokens()
             self._wait_for_previous_chunks(self._progress.END)
-            logits = () if self._wanted.sampling else self._logits()
+            logits = () if self._wanted.sampling else self.logits()
         if layers is None:
             self._count(self._chosen(), self._columns.stats)
         return logits
@@ -244,7 +244,7 @@ class Batch(ABC):
         Raises:
             PipelineError: A GPU failed.
         """
-        choose(self.tokens or self._logits())
+        choose(self.tokens or self.logits())
 
     def compute_layers(
         self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor], wanted: Wanted = _EVERYTHING
@@ -256,7 +256,7 @@ class Batch(ABC):
             begin: The first layer.
             end: One past the last layer.
             hidden: Tensors that concatenate to the ``[R, H]`` input. If ``begin`` is 0, they hold only the image rows.
-            wanted: What to return. Logits never are.
+            wanted: What to return. Logits stay in the batch; see `logits`.
         """
         with self._reserved_rows(rows, wanted):
             if begin > 0:
@@ -305,8 +305,8 @@ class Batch(ABC):
         return ()
 
     @abstractmethod
-    def _logits(self) -> Sequence[Tensor]:
-        """Return the logits for `execute`."""
+    def logits(self) -> Sequence[Tensor]:
+        """Return a view of the logits of the last pass, unless that has sampled."""
 
     @abstractmethod
     def _chosen(self) -> NDArray[np.int32]:

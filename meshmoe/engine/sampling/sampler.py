@@ -166,8 +166,7 @@ class Sampler:
         Returns:
             The token, and the probability that the logits give to it.
         """
-        token_id = self._winner(logits, ahead)
-        return token_id, math.exp(with_logprobs(token_id, logits, 0).logprob or 0.0)
+        return _with_probability(self._winner(logits, ahead), logits)
 
     def settings_after(self, ahead: Sequence[int]) -> SamplingTable:
         """Return the filters and random numbers for the token after ``ahead``, for a GPU that samples drafts."""
@@ -224,6 +223,15 @@ class Sampler:
         # OpenAI's API defines these two.
         found["penalty"][ids.searchsorted(counted)] = times * params.frequency_penalty + params.presence_penalty
         return found
+
+
+def sample_draft(settings: SamplingTable, logits: Tensor) -> tuple[int, float]:
+    """Like `Sampler.draft`, given its `Sampler.settings_after`, which lack the penalties. Raises like `choose`."""
+    return _with_probability(_sample(bytes(settings), logits), logits)
+
+
+def _with_probability(token_id: int, logits: Tensor) -> tuple[int, float]:
+    return token_id, math.exp(with_logprobs(token_id, logits, 0).logprob or 0.0)
 
 
 def _ids(numbers: Collection[int]) -> NDArray[np.int64]:

@@ -14,6 +14,7 @@ current for kinds of tokens that are not worth a row at present.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from time import perf_counter
 from typing import NamedTuple
 
@@ -23,6 +24,8 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.drafters.assistant import AssistantSequence
 from meshmoe.engine.kvcache.blocks import KvSequence
+from meshmoe.engine.remote_interface import Drafted, DraftRequest, Pipeline
+from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import (
     CONTEXTS,
@@ -76,6 +79,7 @@ class Drafter:
         self._running.add(self)
         self.chain: list[Draft] = []
         self._mode = mode
+        self._peers = backend.remote_layers
         self._sampler = sampler
         self._lookup = PromptLookup()
         self._verified = 0
@@ -95,6 +99,21 @@ class Drafter:
     def reads_prompt(self) -> bool:
         """Whether `note` should get the hidden states of all prompt tokens."""
         return self.wants_hidden and self._models[MTP].reads_prompt
+
+    def use_route(self, route: Sequence[Pipeline], job: Job) -> None:
+        """Prepare `draft` for a step on a route. It may then wait for a peer in that ``job``."""
+        if isinstance(self.mtp, AssistantSequence):
+            self.mtp.use_route(route, partial(self._ask_peer, job))
+
+    def _ask_peer(self, job: Job, request: DraftRequest) -> Drafted:
+        assert self._peers is not None
+        job.checkpoint()  # This sends the latest tokens to the client.
+        call = job.call(self._peers.draft, request)
+        try:
+            found: Drafted = call.wait()
+        finally:
+            call.abandon()
+        return found
 
     def draft(self, ids: Sequence[int], lengths: DraftLengths, beside: int, most: int) -> list[int]:
         """Draft the tokens for a step that starts with the last verified token.

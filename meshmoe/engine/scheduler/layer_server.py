@@ -21,11 +21,12 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import SequenceRows
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.batch import Batch, Wanted
+from meshmoe.engine.backends.native.drafters.assistant import AssistantDrafts
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, KvSequence, Row
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
+from meshmoe.engine.remote_interface import Drafted, DraftRequest, PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences, SequenceKey
@@ -41,6 +42,8 @@ EXPIRY_CHECK_S = 60.0
 
 RUNNING_S = 10.0
 """How long after the latest step peers' sequences count as running."""
+
+_BETWEEN_CHUNKS_S = 0.2
 
 _RELEASED = "the step's sequence has been released"
 
@@ -66,6 +69,7 @@ class LayerServer:
         """The batches that are currently in a prefill step, each with the first of its steps."""
         self._wakeups = [Wakeup() for _ in range(WORKERS)]
         self._stepped_s = -RUNNING_S
+        self._prefilled_s = -math.inf
         self._relay_steps = 0
         self.decode_steps = 0
         self.followed_s = -math.inf
@@ -79,6 +83,11 @@ class LayerServer:
             self._relay_steps = relay.steps
             self._stepped_s = perf_counter()
         return bool(self._busy) or (len(self.sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
+
+    @property
+    def is_prefilling(self) -> bool:
+        """Whether it computes a peer's chunk, or has just done so, so that the next may be on its way."""
+        return bool(self._prefills) or perf_counter() < self._prefilled_s + _BETWEEN_CHUNKS_S
 
     def is_computing(self, within_s: float) -> bool:
         """Return whether it runs a step of either kind, or has done so ``within_s``, alone or in a group."""
@@ -98,6 +107,15 @@ class LayerServer:
         for batch, step in self._prefills.items():
             if _is_large_chunk_of(step, home, name):  # No other step shares its batch.
                 batch.abandon()
+
+    def draft(self, home: NodeId, request: DraftRequest) -> Drafted:
+        """Draft tokens for a peer's sequence with this node's Gemma assistant."""
+        drafts = self._backend.mtp
+        if not isinstance(drafts, AssistantDrafts):
+            return Drafted(problem="the node has not loaded it: see `meshmoe status` there")
+        key = SequenceKey(home, request.sequence, request.layers.begin, request.layers.end)
+        cache = self.sequences.readable(key, request.position)
+        return Drafted() if cache is None else drafts.draft_for_peer(cache, request)
 
     async def run(self, compute: ComputeThread) -> None:
         """Serve until cancelled. Runs on the trio thread."""
@@ -137,6 +155,9 @@ class LayerServer:
         if len(self._steps) >= _STEPS_MAX:
             return step.answer(OverloadedError("too many pipeline steps are queued on this node"))
         self._steps[id(step)] = step
+        is_in_chunk = any(not batch.waiting for batch in list(self._prefills))
+        if is_in_chunk and not step.rows.decode and self._backend.gpu is not None:
+            return None  # It is taken when that chunk ends. Waking a worker would split the GPU's pass.
         return self._ring()
 
     def _on_batch_wait(self) -> None:
@@ -166,6 +187,7 @@ class LayerServer:
                 finally:
                     if not decode:
                         del self._prefills[batch]
+                        self._prefilled_s = perf_counter()
                     self._stepped_s = perf_counter()
                     self.decode_steps += decode
                     for step in group:

@@ -125,6 +125,14 @@ class RemoteSequences:
             raise
         self.leave(key, sequence, relays=False)
 
+    def readable(self, key: SequenceKey, tokens: int) -> KvSequence | None:
+        """Return a sequence that is between two steps, if it has so many tokens. Read it before the job yields."""
+        sequence = self._idle.get(key)
+        if sequence is None:
+            return None
+        relayed = None if self._relay is None else self._relay.length_of(key)
+        return sequence if tokens <= (sequence.length if relayed is None else relayed) else None
+
     def reclaim(self) -> bool:
         """Evict the least recently used idle sequence. Returns False if there is none."""
         if not self._idle:

@@ -254,7 +254,7 @@ class Scheduler:
         if step.chunks:
             rows = [request.prefill_rows(count) for request, count in zip(requests, step.chunks, strict=True)]
         else:
-            rows = self._decode_rows(requests)
+            rows = self._decode_rows(requests, batch.peers.job)
         counts = list(map(len, rows))
         pipelines = requests[0].pipelines
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
@@ -278,14 +278,14 @@ class Scheduler:
             beside=step.beside,
             bypasses_group=batch.alone,
         )
-        found = iter(logits or batch.tokens)
+        found: Iterator[Prediction] = iter(logits) if logits else iter(batch.tokens)
         predictions = [list(islice(found, count)) for count in predicted]
         if not step.chunks:
             self._draft_lengths.advance(time.computed_s + time.waited_s)
         hidden = torch.split(batch.outcome(), noted) if hidden_rows else [None] * len(requests)
         return _Output(step, time, predictions, hidden)
 
-    def _decode_rows(self, requests: Sequence[Request]) -> list[list[Row]]:
+    def _decode_rows(self, requests: Sequence[Request], job: Job) -> list[list[Row]]:
         """Return each request's last token, followed by the drafts for which the step and the KV cache have room."""
         rows = []
         taken = 0
@@ -293,6 +293,7 @@ class Scheduler:
         spare = self._account.spare(requests[0].sequence.layers)
         for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
             most = min(ROWS_MAX - taken - rest, draft_room(request, spare))
+            request.drafter.use_route(request.pipelines, job)
             own = request.decode_rows(self._draft_lengths, taken + rest - 1, most)
             if len(own) > 1:
                 spare -= request.sequence.lacking(len(own)) - request.sequence.lacking(1)

@@ -34,7 +34,15 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import LayerCall, PassRows, Pipeline, PipelineError, RangeOutput
+from meshmoe.engine.remote_interface import (
+    Drafted,
+    DraftRequest,
+    LayerCall,
+    PassRows,
+    Pipeline,
+    PipelineError,
+    RangeOutput,
+)
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.network.transfers.calls import (
@@ -56,12 +64,14 @@ from meshmoe.network.transfers.calls import (
     unpack_tensor,
 )
 from meshmoe.network.transfers.peer_times import PeerTimes, SpotChecks
+from meshmoe.sharing.remote.drafts import ask_for_drafts
 from meshmoe.sharing.remote.progress import ProgressWatch
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import (
     CallCancel,
     CallFailed,
+    DraftReply,
     ExpertCall,
     ExpertMoved,
     ExpertReply,
@@ -145,7 +155,7 @@ class Client:
         self._abandoned: deque[int] = deque(maxlen=64)
         """The latest pipeline calls that were abandoned, as after a wrong draft. Their replies are no fault."""
         self._retrying: dict[int, tuple[int, _Search, float]] = {}
-        for answer in (ExpertReply, ExpertMoved, CallFailed, PipelineReply, PipelineFailed):
+        for answer in (ExpertReply, ExpertMoved, CallFailed, PipelineReply, PipelineFailed, DraftReply):
             messenger.on(answer, self._settle, anywhere=True)
         messenger.on(PipelineProgress, self._on_progress)
 
@@ -155,7 +165,7 @@ class Client:
     def _settle(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         """On any thread."""
         message = decoded.message
-        assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed)
+        assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed | DraftReply)
         if isinstance(message, PipelineReply):
             self._watch.replied(parcel.sender, message.id, message.held_us / 1e6)
         if not self._calls.settle(message.id, parcel.sender, decoded) and message.id not in self._abandoned.copy():
@@ -429,6 +439,13 @@ class Client:
         except WireError as error:  # too many sequences for one message
             self._calls.settle(number, nodes[0], PeerError(str(error)))
         return partial(self._abandon, number)
+
+    def draft(self, request: DraftRequest, done: Callable[[Drafted], None]) -> Callable[[], bool]:
+        """See `RemoteLayers.draft`."""
+        assert self._model is not None
+        vocabulary = self._model.sizes.vocabulary
+        now_s = self._clock.current_time()
+        return ask_for_drafts(self._messenger, self._calls, request, done, vocabulary=vocabulary, now_s=now_s)
 
     def _abandon(self, number: int) -> bool:
         self._abandoned.append(number)

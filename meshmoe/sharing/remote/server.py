@@ -30,6 +30,7 @@ from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
 from meshmoe.native.library import locked_library
 from meshmoe.network.transfers.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
+from meshmoe.sharing.remote.drafts import serve_drafts
 from meshmoe.sharing.remote.progress import ProgressReporter
 from meshmoe.tasks import start_unless_closed
 from meshmoe.transport.base import Parcel, QueueFullError
@@ -37,6 +38,7 @@ from meshmoe.transport.codec import Decoded, TensorFrame
 from meshmoe.transport.messages import (
     CallCancel,
     CallFailed,
+    DraftCall,
     ExpertCall,
     ExpertMoved,
     ExpertReply,
@@ -84,6 +86,7 @@ class Server:
         messenger.on(ExpertCall, self._accept, anywhere=True)
         messenger.on(CallCancel, self._cancel, anywhere=True)
         messenger.on(PipelineCall, self._accept_range, anywhere=True)
+        messenger.on(DraftCall, self._accept_draft, anywhere=True)
 
     @property
     def rows_served(self) -> int:
@@ -151,7 +154,7 @@ class Server:
             self._serving.pop(key, None)
         return None
 
-    def _differs(self, call: ExpertCall | PipelineCall) -> bool:
+    def _differs(self, call: ExpertCall | PipelineCall | DraftCall) -> bool:
         """Return whether the caller has other weights or arithmetic. Mixing them would match neither node's output."""
         return bool(call.basis and self._basis) and call.basis != self._basis
 
@@ -233,6 +236,11 @@ class Server:
         expires_s = arrived_s + call.budget_ms / 1000
         step = PeerStep(home, here.begin, here.end, rows, hidden, expires_s, answered, call.id)
         return self.engine.compute_layers(step)
+
+    def _accept_draft(self, parcel: Parcel, decoded: Decoded[DraftCall]) -> None:
+        """On any thread."""
+        is_serving = self.ranges and self._nursery is not None and not self._differs(decoded.message)
+        serve_drafts(self._messenger, self.engine if is_serving else None, parcel.sender, decoded)
 
     def _send_on(self, call: PipelineCall, before: bytes, done: RangeOutput) -> None:
         """Send the output to the next node of the pipeline, or to the home node. Runs on the compute thread."""

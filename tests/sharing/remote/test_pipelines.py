@@ -344,7 +344,7 @@ def test_a_peer_computes_the_head_of_a_padded_vocabulary(tmp_path, monkeypatch):
 
     async def case(asker, _holder, layers):
         run_pipelines(asker, [(LayerRange("holder", 0, layers),)])
-        monkeypatch.setattr(NativeBatch, "_logits", Mock(side_effect=AssertionError("no node needs logits")))
+        monkeypatch.setattr(NativeBatch, "logits", Mock(side_effect=AssertionError("no node needs logits")))
         found = await written(asker, prompt, sampling)
         monkeypatch.undo()
         assert [found] == await written_alone(model, [prompt], [sampling])

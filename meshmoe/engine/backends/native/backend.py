@@ -388,7 +388,7 @@ class NativeBatch(Batch):
         follows = residents.offloads
         workspace.stop = None
         try:
-            while (tokens := choose(self._tokens() if self._wanted.sampling else self._logits())) and whole:
+            while (tokens := choose(self._tokens() if self._wanted.sampling else self.logits())) and whole:
                 if self._wanted.sampling:
                     workspace.sampling = sampling()
                 for at, one in enumerate(sequences):
@@ -599,7 +599,8 @@ class NativeBatch(Batch):
         tokens: list[int] = (c_int32 * self._fitted[1]).from_address(self.workspace.tokens)[:]
         return tokens
 
-    def _logits(self) -> Sequence[Tensor]:
+    def logits(self) -> Sequence[Tensor]:
+        """See `Batch.logits`."""
         address, rows = self._logit_rows
         wanted = self._fitted[1]
         if wanted and (address != self.workspace.logits or len(rows) < wanted):

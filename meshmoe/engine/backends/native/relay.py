@@ -84,6 +84,8 @@ class _Table(Structure):
         ("chosen", c_void_p),
         ("chosen_rows", c_int64),
         ("reports_steps", c_int64),
+        ("lone_layers", c_int64),
+        ("lone_ns", c_int64),
     )
 
 
@@ -282,7 +284,10 @@ class Relay:
         """Let the GPUs follow the experts of the latest steps. Those have been sent on, so nobody waits for this."""
         assert self._engine is not None
         chosen = self._chosen[:, : self._table.chosen_rows]
+        self._engine.work = self._engine.work.plus(self._table.lone_ns / 1e9, layers=self._table.lone_layers)
         self._table.chosen_rows = 0
+        self._table.lone_layers = 0
+        self._table.lone_ns = 0
         layers = np.flatnonzero((chosen >= 0).any(axis=(1, 2))).tolist()
         if layers:
             self._engine.note_relayed(chosen[layers[0] : layers[-1] + 1], layers[0])
@@ -333,6 +338,11 @@ class Relay:
         slot["least"] = -1 if sequence.state is None else sequence.state.firm
         slot["known"] = 1
         self._prepared[key] = place, sequence
+
+    def length_of(self, key: RelayKey) -> int | None:
+        """See `StepRelay.length_of`."""
+        found = self._prepared.get(key)
+        return None if found is None else int(self._slots["length"][found[0]])
 
     def take_back(self, key: RelayKey) -> None:
         """Take a sequence back from the library, including the tokens that the library has added to it."""

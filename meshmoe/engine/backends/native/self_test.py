@@ -6,7 +6,7 @@ quantization stands in for all others like it.
 
 Before it, a probe (``meshmoe.native.gpu_probe``) checks fused multiply-add, separate multiply and add, division, square
 root, denormal numbers, and the 8-bit and float16 sums of tensor cores. A few short passes then cover prefill, decode,
-batches and draft verification. If they differ on several GPUs together, none of those is used.
+batches, draft verification and sampling. If they differ on several GPUs together, none of those is used.
 
 The last passes cross the edge of a sliding window, or the length from which sparse attention selects keys. They end at
 about 300 tokens if that edge lies beyond 4,096 tokens, or if its KV cache would take over a twentieth of a GPU.
@@ -34,6 +34,7 @@ import torch
 from torch import Tensor
 
 from meshmoe.core.process.start_phases import start_phase
+from meshmoe.engine.backends.batch import Wanted
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
@@ -57,7 +58,7 @@ from meshmoe.native.gpu_probe import (
     recall_result,
     remember_result,
 )
-from meshmoe.native.library import ThreadPool, WorkspaceTable
+from meshmoe.native.library import TAKEN_BACK, SamplingTable, ThreadPool, WorkspaceTable
 from meshmoe.native.matrix import FLOATS, ExpertMatrices, StoredMatrix, dequantize
 
 _log = logging.getLogger(__name__)
@@ -357,11 +358,19 @@ class _Runner:
             sequence.close()
 
     def forward(self, given: _Input) -> list[Tensor]:
-        """Return all hidden states, and after the model's last layer the logits of each sequence's last token."""
+        """Return all hidden states, and after the model's last layer what each sequence's last token predicts.
+
+        That is the logits of a single sequence, and the sampled tokens of several.
+        """
         layers = self._layers
         hidden = [given.hidden] if layers.start else []
-        found = self._batch.compute_layers(list(self._rows(given.tokens)), layers.start, layers.stop, hidden)
-        return [found.hidden] if found.logits is None else [found.hidden, found.logits]
+        rows = list(self._rows(given.tokens))
+        count = sum(row.logits for row in rows)
+        settings = (SamplingTable(at, 0, 0.9, 0.0, 1.0, 40 * (at % 2)) for at in range(count))
+        wanted = Wanted(b"".join(map(bytes, settings))) if count > 1 else Wanted()
+        found = self._batch.compute_layers(rows, layers.start, layers.stop, hidden, wanted)
+        predicted = [torch.tensor(found.tokens, dtype=torch.float32)] if found.tokens else self._batch.logits()
+        return [found.hidden, *predicted]
 
     def skip(self, given: _Input) -> None:
         """Advance the sequences without computing."""
@@ -374,9 +383,11 @@ class _Runner:
 
     def _rows(self, tokens: Sequence[Sequence[int]]) -> Iterator[Row]:
         has_head = self._layers.stop == len(self._backend.model.layers)
+        # Only a prefill converts hidden states on the GPU. It would take further snapshots of a recurrent state.
+        is_decode = len(tokens[0]) <= TAKEN_BACK or bool(self._backend.model.state_bytes)
         for sequence, own in zip(self._sequences, tokens, strict=False):
             for at, token in enumerate(own, 1):
-                yield Row(sequence, token, GenerationStats(), logits=has_head and at == len(own))
+                yield Row(sequence, token, GenerationStats(), is_decode, logits=has_head and at == len(own))
 
 
 def random_expert(blank: ExpertMatrices) -> ExpertMatrices:

@@ -165,7 +165,8 @@ class TransformersBatch(Batch):
     def _hidden(self, rows: Sequence[int] | None = None) -> Tensor:
         return self.hidden if rows is None else self.hidden[list(rows)]
 
-    def _logits(self) -> Sequence[Tensor]:
+    def logits(self) -> Sequence[Tensor]:
+        """See `Batch.logits`."""
         return [row for reading in self._passes if reading.logits is not None for row in reading.logits.float()]
 
     def _chosen(self) -> NDArray[np.int32]:

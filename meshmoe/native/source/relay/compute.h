@@ -313,6 +313,10 @@ static int run_steps(Relay *r) {
     if (done) {
         note_chosen(r, steps->hops);
     }
+    if (done && rows == 1) {
+        r->lone_layers += steps->hops->end - steps->hops->begin;
+        r->lone_ns += took;
+    }
     int sampled = 0;
     for (int i = 0, first = 0; i < count; first += steps[i++].head.rows) {
         RelayStep *s = steps + i;

@@ -142,6 +142,9 @@ typedef struct {
     int32_t *chosen;
     int64_t chosen_rows;   /* total rows recorded in `chosen` */
     int64_t reports_steps; /* whether Python wants `chosen` after every step, to choose the experts for a GPU */
+    /* The layers and the time of the steps with a single row, which show this machine's speed. Python resets them. */
+    int64_t lone_layers;
+    int64_t lone_ns;
     /* Python does not read the remaining fields. */
     Zmq zmq;
     char node[NAME_BYTES];

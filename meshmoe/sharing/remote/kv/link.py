@@ -57,6 +57,7 @@ class KvLink:
         formats: The format of KV blocks, and that of recurrent states. Index it with ``state``.
         decoding: Returns whether this node is generating tokens, for itself or for a peer.
         computing: Returns whether it computes for any request, in prefill too.
+        prefilling_on_gpu: Returns whether a GPU computes a prompt here, or is about to get its next chunk.
         rates: The node's table of the bandwidth to each peer.
         pacer: The node's queue of background transfers.
         counts: ``sent_bytes``, ``received_bytes`` and ``rejected`` since the node started.
@@ -73,6 +74,7 @@ class KvLink:
         pacer: BackgroundPacer | None = None,
         *,
         computing: Callable[[], bool] = lambda: False,
+        prefilling_on_gpu: Callable[[], bool] = lambda: False,
     ) -> None:
         self.pacer = pacer or BackgroundPacer()
         self.rates = rates or LinkRates()
@@ -81,6 +83,7 @@ class KvLink:
         self.store = store
         self.decoding = decoding
         self.computing = computing
+        self.prefilling_on_gpu = prefilling_on_gpu
         self._calls = calls
         self.basis = calls.basis
         self.formats = [RecordFormat(self.basis.hex(), store.layout(state=one), state=one) for one in (False, True)]

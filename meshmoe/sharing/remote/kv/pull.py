@@ -53,9 +53,12 @@ DECODE_SHARE = 0.03
 """The share of the time that standby copies may take while either end decodes. They run beside every long request."""
 
 _PREFILL_SHARE = 0.1
-"""The same while either end prefills. That keeps up with a CPU, and a GPU recomputes quickly what is missing."""
+"""The same while either end prefills on a CPU. On a GPU they wait, because that recomputes quickly what is missing."""
 
 _LOOK_S = 0.05
+
+_DEFERRED_S = 0.25
+"""The pause before a source whose GPU was prefilling is asked again."""
 
 
 class Want(NamedTuple):
@@ -345,14 +348,20 @@ class _Pull:
             length=length,
             long=self._want.prefix.long,
             state=copy.state,
+            paced=self._want.paced,
         )
         share = self._puller.standby_share if self._want.paced else lambda: 1.0
-        async with link.pacer.piece(("KV cache", peer), length, share, link.peers.rtt_s(peer)):
-            try:
-                reply, frames = await link.call(peer, Lane.BULK, read, KvData)
-            except PeerError as error:
-                raise _SourceError(peer, str(error)) from None
-            self._puller.note_source(reply)
+        while True:
+            await self._yield_to_prefill()
+            async with link.pacer.piece(("KV cache", peer), length, share, link.peers.rtt_s(peer)):
+                try:
+                    reply, frames = await link.call(peer, Lane.BULK, read, KvData)
+                except PeerError as error:
+                    raise _SourceError(peer, str(error)) from None
+                self._puller.note_source(reply)
+            if not (reply.deferred and self._want.paced):
+                break
+            await trio.sleep(_DEFERRED_S)
         if not frames:
             raise _SourceError(peer, f"{peer} no longer has them", evicted=True)
         if len(frames) != 1 or len(frames[0]) != length:
@@ -361,6 +370,11 @@ class _Pull:
         self._received[peer] += length
         self._progress(length)
         return frames[0]
+
+    async def _yield_to_prefill(self) -> None:
+        """Hold a standby copy while a GPU prefills here. It would end a pass early, and take the link from chunks."""
+        while self._want.paced and self._link.prefilling_on_gpu():  # noqa: ASYNC110 - no event announces its end
+            await trio.sleep(_LOOK_S)
 
     async def _publish(self, copy: Copy, parts: dict[int, Frame]) -> None:
         records = self._link.formats[copy.state]
@@ -378,6 +392,7 @@ class _Pull:
             blocks = await trio.to_thread.run_sync(decode)
         except BadRecordError as error:
             raise self._rejected(copy.peer, str(error)) from None
+        await self._yield_to_prefill()
         # A state may replace older snapshots of the same prefix.
         if not await self._store.write(blocks, () if copy.state else self._spared, state=copy.state):
             raise _FullError("the KV cache is full")

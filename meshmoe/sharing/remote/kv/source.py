@@ -44,6 +44,9 @@ class KvSource:
         read = decoded.message
         peer = parcel.sender
         link = self._link
+        if read.paced and link.prefilling_on_gpu():
+            link.messenger.try_post(peer, Lane.BULK, KvData(id=read.id, deferred=True))
+            return
         if self._offers and read.basis == link.basis and self._reading[peer] < _READS_MAX:
             layers = unpack_mask(read.layers)
             if not layers or layers & ~link.store.layout(state=read.state).present:

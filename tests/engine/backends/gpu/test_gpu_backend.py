@@ -437,7 +437,7 @@ def test_logits_can_be_all_that_peers_leave(qwen, gpus):
         batch._floats("logits", 3, model.native.logits)[:] = 0
         end = len(model.native.layers)
         assert residents.run(batch.workspace, end, end) == end
-        assert torch.equal(torch.stack(batch._logits()), expected)
+        assert torch.equal(torch.stack(batch.logits()), expected)
         batch.close()
 
 

@@ -100,14 +100,17 @@ def test_no_output_depends_on_it(pair):
     assert proposed > 10
 
 
-def test_it_is_off_where_the_kv_cache_is_elsewhere(pair):
+def test_it_is_off_only_if_the_node_with_the_head_lacks_the_kv_cache(pair):
     checkpoint, _, path = pair
     model = with_draft_model(load_model(checkpoint), path)
     backend = Bench(model, pool_of(checkpoint, model, model.experts)).engine
     attach_mtp(backend, model.assistant)
     assert draft_warning(backend, model) == ""
-    backend.remote_layers = SimpleNamespace(pipelines=((LayerRange("peer", 1, len(model.native.layers)),),))
-    assert draft_warning(backend, model).endswith("is on another node")
+    layers = len(model.native.layers)
+    backend.remote_layers = SimpleNamespace(pipelines=((LayerRange("peer", 0, layers),),))
+    assert draft_warning(backend, model) == ""
+    backend.remote_layers = SimpleNamespace(pipelines=((LayerRange("peer", 0, layers - 1),),))
+    assert draft_warning(backend, model).endswith("are on different nodes")
 
 
 def test_an_assistant_of_another_model_is_refused(tmp_path):

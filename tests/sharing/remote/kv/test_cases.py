@@ -91,6 +91,24 @@ def test_a_conversation_survives_the_crash_of_its_entry_node(tmp_path, model):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("prefilling", ["source", "receiver"])
+def test_a_standby_copy_waits_while_a_gpu_prefills_at_either_end(tmp_path, model, prefilling):
+    async def case(mesh, a, b):
+        link = (a if prefilling == "source" else b).worker.kv.exchange.link
+        asked = []
+        link.prefilling_on_gpu = lambda: not asked.append(1)
+        await ask(a, LONG)
+        await until(lambda: len(asked) > 3)
+        assert not b.worker.kv.status().received_bytes
+        link.prefilling_on_gpu = lambda: False
+        await until(lambda: b.worker.kv.status().received_bytes and not contexts(a))
+        await mesh.remove(a)
+        assert (await ask(b, LONG)).stats.shared_tokens == full_blocks(LONG)
+
+    run_mesh(tmp_path, model, case)
+
+
+@pytest.mark.slow
 def test_a_leaving_node_hands_over_running_requests_and_recent_conversations(tmp_path, model):
     async def case(mesh, a, b, c):
         async def no_standby(*_):

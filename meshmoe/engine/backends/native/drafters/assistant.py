@@ -1,27 +1,34 @@
 """Drafts tokens for speculative decoding with the *assistant* of a Gemma 4 model.
 
 An assistant is a few narrow layers without keys and values of their own. Each attends to the KV cache of the model's
-last layer of the same kind, so it needs no prefill, but works only where that cache is on the same device as the
-model's head. Its input is a token's embedding and the hidden state of the token before, which for later draft tokens is
+last layer of the same kind, so it needs no prefill, but runs only on the device that has that cache and the model's
+head. In a pipeline, the home node therefore asks the last node for each draft.
+
+Its input is a token's embedding and the hidden state of the token before, which for later draft tokens is
 its own previous output. All tokens of a draft have the position of the last verified one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from ctypes import addressof, byref
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import finalize
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.core.messages import LayerRange
 from meshmoe.engine.backends.native.drafters.gpu import DrafterDevice, DrafterParts
 from meshmoe.engine.backends.native.drafters.mtp import Floats, embeddings_of, final_norm, quantize_head, run_layers
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import KvSequence
+from meshmoe.engine.kvcache.layout import layer_mask
+from meshmoe.engine.remote_interface import Drafted, DraftRequest, Pipeline
+from meshmoe.engine.sampling.sampler import sample_draft
 from meshmoe.engine.speculative import DraftSequence, common_length
 from meshmoe.model.mtp_files import MtpFiles
 from meshmoe.native.gpu_model import DrafterTable
@@ -115,6 +122,13 @@ class Assistant:
         table.head = head.table
         self.weight_bytes = sum(one.size_bytes for one in self._kept if isinstance(one, Matrix))
 
+    def stage_of(self, route: Sequence[Pipeline]) -> LayerRange | None:
+        """Return the part of a route in which a peer has the model's head and the KV cache that this reads, if any."""
+        last = route[-1][-1] if route else None
+        if last is None or last.end < len(self.main.layers) or self.layers_read & ~layer_mask(last.begin, last.end):
+            return None
+        return last
+
     def gpu_parts(self) -> DrafterParts:
         """Describe the assistant for a GPU."""
         main = self.main.table
@@ -163,12 +177,17 @@ class Assistant:
 
 
 class AssistantDrafts:
-    """An assistant's working state in one engine. Only the compute thread may use it."""
+    """An assistant's working state in one engine. Only the compute thread may use it.
+
+    Attributes:
+        peer_problem: Why the last node of a pipeline has refused the latest draft for good; otherwise empty.
+    """
 
     def __init__(self, model: Assistant, threads: ThreadPool, backend: Callable[[], Any] | None = None) -> None:
         """Begin on the CPU. With a weak reference to a ``backend``, the assistant follows its head to a GPU."""
         self.model = model
         self.device = DrafterDevice(model.gpu_parts(), backend)
+        self.peer_problem = ""
         self._threads = threads
         self._workspace = WorkspaceTable()
         finalize(self, library().meshmoe_clear, byref(self._workspace))
@@ -203,16 +222,48 @@ class AssistantDrafts:
         logits, output = run_layers(model.table, self._workspace, threads, [self.row(cache, position)], x, 2)
         return logits, model.post(torch.from_numpy(output), threads).numpy()
 
+    def draft_for_peer(self, cache: KvSequence, request: DraftRequest) -> Drafted:
+        """Draft tokens for a peer's sequence. Its ``cache`` must reach the request's position."""
+        self.update_device()
+        if self.device.problem:
+            return Drafted(problem=self.device.problem)
+        if cache.lost or self.model.layers_read & ~cache.layers:
+            return Drafted()
+        sampling = SamplingTable.from_buffer_copy(request.sampling)
+        if (gpu := self.device.gpu) is not None:
+            rows = [self.row(cache, request.position)] * (len(request.tokens) - 1 + request.drafts)
+            return Drafted(gpu.run(rows, request.hidden, request.tokens, sampling) or ())
+        hidden = final_norm(self.model.main.table, request.hidden.float().numpy())
+        unread = list(request.tokens)
+        found = list[tuple[int, float]]()
+        with suppress(MemoryError, MeshmoeError):  # Generation continues without drafts.
+            while len(found) < request.drafts:
+                logits, hidden = self.read(cache, request.position, unread.pop(0), hidden)
+                if not unread:
+                    found.append(sample_draft(sampling, logits))
+                    unread.append(found[-1][0])
+                    sampling.place += 1
+        return Drafted(found)
+
+
+class DraftingPeer(NamedTuple):
+    """The peer that has a request's last layers, and a function that waits for its drafts."""
+
+    layers: LayerRange
+    ask: Callable[[DraftRequest], Drafted]
+
 
 class AssistantSequence(DraftSequence):
     """One request's latest hidden state, and the assistant's outputs since.
 
     Attributes:
         cache: The request's KV cache in the model. It must be set before `logits` is called.
+        peer: The node that drafts in place of this one, if any.
     """
 
     def __init__(self, drafts: AssistantDrafts) -> None:
         self.cache: KvSequence | None = None
+        self.peer: DraftingPeer | None = None
         self._drafts = drafts
         self._end = 0
         self._hidden = torch.empty(0)
@@ -223,11 +274,10 @@ class AssistantSequence(DraftSequence):
     @property
     def drafts_runs(self) -> bool:
         """See `DraftSequence.drafts_runs`."""
-        return self._drafts.device.gpu is not None
+        return self.peer is not None or self._drafts.device.gpu is not None
 
     def note(self, begin: int, hidden: Tensor) -> None:
         """Keep the last of the hidden states ``[n, H]`` of the tokens from position ``begin`` on."""
-        self._drafts.update_device()
         self._end = begin + len(hidden)
         self._hidden = hidden[-1:]
         self._tokens = []
@@ -259,10 +309,30 @@ class AssistantSequence(DraftSequence):
         self, ids: Sequence[int], ahead: Sequence[int], count: int, sampling: SamplingTable
     ) -> list[tuple[int, float]]:
         """See `DraftSequence.draft_run`."""
+        if self.peer is not None:
+            return self._ask(self.peer, ids, ahead, count, sampling)
         if (cache := self._readable_cache(ids)) is None or (gpu := self._drafts.device.gpu) is None:
             return []
         rows = [self._drafts.row(cache, self._end)] * (len(ahead) + count)
         return gpu.run(rows, self._hidden, [ids[-1], *ahead], sampling) or []
+
+    def _ask(
+        self, peer: DraftingPeer, ids: Sequence[int], ahead: Sequence[int], count: int, sampling: SamplingTable
+    ) -> list[tuple[int, float]]:
+        cache = self.cache
+        if cache is None or not 0 < self._end == len(ids) - 1 <= cache.length:
+            return []
+        tokens = [ids[-1], *ahead]
+        found = peer.ask(DraftRequest(peer.layers, cache.name, self._end, self._hidden, tokens, count, bytes(sampling)))
+        self._drafts.peer_problem = found.problem and f"on {peer.layers.node}, {found.problem}"
+        return list(found.tokens)
+
+    def use_route(self, route: Sequence[Pipeline], ask: Callable[[DraftRequest], Drafted]) -> None:
+        """Choose the node that drafts for the next step. Only that one needs the assistant on its GPU."""
+        layers = self._drafts.model.stage_of(route)
+        self.peer = None if layers is None else DraftingPeer(layers, ask)
+        if layers is None:
+            self._drafts.update_device()
 
     def _readable_cache(self, ids: Sequence[int]) -> KvSequence | None:
         """Return the KV cache if it has all of ``ids`` but the last, on the assistant's device."""
@@ -275,3 +345,4 @@ class AssistantSequence(DraftSequence):
     def close(self) -> None:
         """Let go of the request's KV cache."""
         self.cache = None
+        self.peer = None
