@@ -253,6 +253,8 @@ def _stream_experts(
         store.announce_copy(total_bytes)
 
     def load(expert: ExpertId) -> Mapping[str, Matrix]:
+        if source.is_closed:  # A cancelled load leaves its thread behind, and the process could not exit.
+            raise CheckpointError(f"{source.origin} has been closed")
         return store.map(expert, sizes[expert.layer], partial(pack_experts, source, dtype, rounded))
 
     return ExpertStream(source.experts(), load, may_use_ram=is_deferred)

@@ -38,8 +38,6 @@ def close_loaded(model: LoadedModel) -> None:
 
 def unmap_weights(model: LoadedModel) -> None:
     """Unmap a model and its drafters once its engine has stopped. Touching their weights afterwards would crash."""
-    if model.stream is not None:
-        model.stream.close()
     if model.files is not None:
         model.files.unmap()
     if model.draft_model is not None:

@@ -341,6 +341,8 @@ class Checkpoint(WeightSource):
     def close(self) -> None:
         """See `WeightSource.close`."""
         self.files.close()
+        if (deferred := self._deferred) is not None:
+            deferred[0].close()
         super().close()
 
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:

@@ -85,6 +85,18 @@ def test_an_expert_whose_file_has_changed_since_it_was_mapped_is_not_handed_over
     assert taken(model.stream) == [1, 2, 3]
 
 
+def test_a_stream_ends_when_its_model_is_closed(tmp_path, monkeypatch):
+    map_small_experts(monkeypatch)
+    monkeypatch.setattr("meshmoe.native.packed_files._COPY_BYTES_MIN", 0)
+    checkpoint = Checkpoint.open(small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1))
+    files = PackedFiles(tmp_path / "packed", "test", "0" * 64, "float32")
+    sizes = loaded_model.packed_expert_bytes(checkpoint, checkpoint.dtype)
+    start = partial(loaded_model._stream_experts, checkpoint, files, checkpoint.dtype, None, sizes, has_gpu=False)
+    assert taken(start()) == [0, 1, 2, 3]
+    checkpoint.close()
+    assert taken(start()) == []
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
 def test_experts_are_packed_and_mapped_once_while_the_engine_opens(tmp_path, monkeypatch, caplog):

@@ -60,9 +60,8 @@ class ExpertStream:
                 load.cancel()
 
     def close(self) -> None:
-        """Drop all experts, and wait until no thread uses the model's files any more."""
+        """Drop all experts. It does not wait for the running reads, because their drive may have stalled."""
         self.keep(())
-        self._threads.shutdown()
 
     @start_phase("reading experts")
     def _try_to_load(self, expert: ExpertId) -> _Matrices | None:

@@ -41,12 +41,14 @@ class WeightSource(ABC):
         architecture: The model's structure, without weights. A store raises `CheckpointError` if it has not received
             ``config.json`` yet, or if that does not match the manifest.
         layout: The division of the tensors into trunk and experts. It raises likewise.
+        is_closed: Whether `close` has been called.
     """
 
     directory: Path
     origin: str
     architecture: Architecture
     layout: Layout
+    is_closed = False
 
     @cached_property
     def closing(self) -> ExitStack:
@@ -65,6 +67,7 @@ class WeightSource(ABC):
 
     def close(self) -> None:
         """Release its files and locks. What it knows about the model stays readable, but its weights do not."""
+        self.is_closed = True
         self.closing.close()
 
     @abstractmethod

@@ -18,7 +18,6 @@ import trio
 
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.node.measure.calibration import TRIAL_ERRORS, trial_passes, whole_run
 
@@ -89,7 +88,8 @@ def _shapes(engine: Engine) -> Iterator[tuple[list[int], int]]:
         yield from (([1], count) for count in counts)  # a long pass would take seconds, and invalidate the graphs
         return
     behind = [STEP_ROWS_MAX, *counts]  # attention uses different kernels and buffers for long sequences
-    free = min(engine.model.context_length, backend.tokens_max - BLOCK_TOKENS) - sum(behind)
+    spare_tokens = backend.tokens_max // 2  # The rest keeps the first request's prefix, and has room for the next.
+    free = min(engine.model.context_length, spare_tokens) - sum(behind)
     if free > 0:
         yield [min(backend.rows_max, free), *behind], 1
     for count in [STEP_ROWS_MAX, *range(STEP_ROWS_MAX, 0, -1)]:
