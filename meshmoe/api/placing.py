@@ -80,7 +80,8 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
     if body.download:
         caller_of(request).require(Permission.CHANGE_MODELS, "looking a model up on the hub")
         describe = partial(describe_on_hub, node.settings, require_hub_name(body.model))
-        return await _place(node, body.model, (await trio.to_thread.run_sync(describe, abandon_on_cancel=True)).needs)
+        described = await trio.to_thread.run_sync(describe, abandon_on_cancel=True)
+        return await _place(node, body.model, described.needs, is_on_hub=True)
     if body.path and node.settings.local_memory_bytes == 0:
         return await _place(node, body.path, await _read_needs(node, Path(body.path)))
     name = await registry.add(Path(body.path)) if body.path else body.model
@@ -93,7 +94,7 @@ async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
             return await _place(node, name, await _read_needs(node, files.path), is_offered=False)
         if (model := recommended_model(name)) is None:
             raise
-        return await _place(node, name, outline_of(model).needs)
+        return await _place(node, name, outline_of(model).needs, is_on_hub=True)
     return await _place_selected(node, selection)
 
 
@@ -120,7 +121,9 @@ async def _read_needs(node: Node, path: Path) -> ModelNeeds:
     return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
 
 
-async def _place(node: Node, name: str, needs: ModelNeeds, *, is_offered: bool = True) -> ModelPlace:
+async def _place(
+    node: Node, name: str, needs: ModelNeeds, *, is_offered: bool = True, is_on_hub: bool = False
+) -> ModelPlace:
     """Decide for a model that is not loaded. One that ``is_offered`` can be named in a request to this node."""
     missing_bytes = await node.models.memory.missing_bytes(needs)
     is_offered = is_offered and node.settings.local_memory_bytes != 0
@@ -128,7 +131,7 @@ async def _place(node: Node, name: str, needs: ModelNeeds, *, is_offered: bool =
         return ModelPlace(name, "here", f"{name} fits this machine")
     status = node.status()
     here = f"lacks {format_size(missing_bytes)} of memory on this machine" if is_offered else "must be shared"
-    fit = await trio.to_thread.run_sync(running_fit, status, needs)
+    fit = await trio.to_thread.run_sync(partial(running_fit, status, needs, is_on_hub=is_on_hub))
     is_other_place = not is_offered or status.model is not None or (fit is not None and len(status.peers) > 1)
     if fit is None or not is_other_place:
         return ModelPlace(name, "nowhere", f"{name} {here}")

@@ -88,7 +88,7 @@ def outline_of(model: RecommendedModel) -> ModelOutline:
 def fit_of(model: RecommendedModel, status: NodeStatus | None = None) -> MeshFit:
     """Decide whether a model fits a running mesh, or this machine if there is no status or it lacks the memory."""
     needs = outline_of(model).needs
-    return (status and running_fit(status, needs)) or machine_fit(needs)
+    return (status and running_fit(status, needs, is_on_hub=True)) or machine_fit(needs)
 
 
 def suggestions(fit: Callable[[RecommendedModel], MeshFit], offers: Sequence[MemoryOffer]) -> list[RecommendedModel]:

@@ -11,7 +11,7 @@ from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.memory.division import (
     MEMORY_SHARE,
-    divide_memory,
+    expected_tokens,
     expert_memory_bytes,
     holdable_bytes,
     missing_bytes,
@@ -31,6 +31,7 @@ class MeshFit(msgspec.Struct):
         trunk_too_large: The nodes whose memory cannot hold their part of the trunk and one expert.
         survives_a_failure: Whether the experts also fit without the largest machine.
         context_tokens: The context that they give together; 0 if that is not known.
+        is_loaded: Whether that is the context that the model has now, and no estimate.
     """
 
     machines: int
@@ -39,6 +40,7 @@ class MeshFit(msgspec.Struct):
     trunk_too_large: list[str]
     survives_a_failure: bool
     context_tokens: int = 0
+    is_loaded: bool = False
 
     @property
     def fits(self) -> bool:
@@ -52,14 +54,26 @@ class MeshFit(msgspec.Struct):
             return f"does not fit: the trunk is too large for {', '.join(self.trunk_too_large)}"
         if self.missing_bytes:
             return f"does not fit in memory: {format_size(self.missing_bytes)} is missing ({room})"
-        fits = f"fits with a context of {self.context_tokens:,} tokens" if self.context_tokens else "fits"
+        context = "its present context" if self.is_loaded else "an estimated context"
+        fits = f"fits with {context} of {self.context_tokens:,} tokens" if self.context_tokens else "fits"
         return f"{fits}, and also if a machine fails ({room})" if self.survives_a_failure else f"{fits} ({room})"
 
 
-def running_fit(status: NodeStatus, needs: ModelNeeds) -> MeshFit | None:
-    """Decide whether a model fits a running mesh. Returns None if a node does not report its memory."""
-    nodes = [(peer.node, _host(peer), offer) for peer, offer in offers_of(status)]
+def running_fit(status: NodeStatus, needs: ModelNeeds, *, is_on_hub: bool = False) -> MeshFit | None:
+    """Decide whether a model fits a running mesh. Returns None if a node does not report its memory.
+
+    For one that ``is_on_hub``, the memory that the nodes take for its download counts.
+    """
+    nodes = [(peer.node, _host(peer), own.after_download() if is_on_hub else own) for peer, own in offers_of(status)]
     return _fit(nodes, needs) if nodes else None
+
+
+def shared_fit(status: NodeStatus, needs: ModelNeeds) -> MeshFit | None:
+    """Like `running_fit` for the shared model, whose context is that of the status while it is loaded."""
+    fit = running_fit(status, needs)
+    if fit is None or status.model is None or not status.model.context_tokens:
+        return fit
+    return msgspec.structs.replace(fit, context_tokens=status.model.context_tokens, is_loaded=True)
 
 
 def machine_fit(needs: ModelNeeds, offer: MemoryOffer | None = None) -> MeshFit:
@@ -122,5 +136,5 @@ def _fit(nodes: Sequence[tuple[str, str, MemoryOffer]], needs: ModelNeeds) -> Me
         missing_bytes=missing_bytes((size for _, size in holdable), needs),
         trunk_too_large=too_small,
         survives_a_failure=not any(missing_bytes(sizes, needs) for sizes in without_one),
-        context_tokens=divide_memory(needs, offers).context_tokens,
+        context_tokens=expected_tokens(needs, offers),
     )

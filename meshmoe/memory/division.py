@@ -97,12 +97,14 @@ def memory_on_routes(needs: ModelNeeds, offers: Sequence[MemoryOffer], share: fl
     return machine.with_context(own, tokens, share, machine.kv_bytes_most(share))
 
 
-@lru_cache(maxsize=4)
-def pipeline_tokens(needs: ModelNeeds, division: MemoryDivision) -> int:
-    """Return the context to expect once the routes have settled, which may exceed the division's lower bound.
+def expected_tokens(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> int:
+    """Return the context to expect once the routes have settled, which may exceed the division's lower bound."""
+    return _pipeline_tokens(needs, divide_memory(needs, offers))
 
-    If no node has all experts, each computes only a part of the layers, even if its KV cache is sized for all.
-    """
+
+@lru_cache(maxsize=4)
+def _pipeline_tokens(needs: ModelNeeds, division: MemoryDivision) -> int:
+    """If no node has all experts, each computes only a part of the layers, even if its KV cache is sized for all."""
     nodes = [node for node in division.nodes if node.expert_bytes]
     if not nodes or any(node.expert_bytes >= needs.expert_bytes for node in nodes):
         return division.context_tokens

@@ -11,6 +11,9 @@ from msgspec import Meta
 
 from meshmoe.core.messages import ByteCount, ShortText
 
+_DOWNLOAD_BYTES = 96 << 20
+"""What stays in a node's memory after a download and a trial load: modules, threads and the model's description."""
+
 _WORKING_SHARE = 0.1
 """The share of free RAM that stays free for activations, calls from peers and other programs."""
 
@@ -131,6 +134,10 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     def usable_bytes(self) -> int:
         """The RAM for weights and the KV cache."""
         return max(0, int((1 - _WORKING_SHARE) * self.free_bytes) - self.reserved_bytes)
+
+    def after_download(self) -> MemoryOffer:
+        """Return what the node can still offer once it has downloaded its part of a model."""
+        return msgspec.structs.replace(self, free_bytes=max(0, self.free_bytes - _DOWNLOAD_BYTES))
 
     def with_gpus(self, vram_bytes: int, added_bytes: int) -> MemoryOffer:
         """Return the offer with GPUs that can hold so much, and that add so much to the RAM.

@@ -103,7 +103,7 @@ class ModelChoices:
 
         def work() -> ModelEstimate:
             if isinstance(model, RecommendedModel):
-                return _estimate(outline_of(model), status)
+                return _estimate(outline_of(model), status, is_on_hub=True)
             key = model, shared_options(status)
             if key not in self._outlines:
                 if len(self._outlines) >= _OUTLINES_MAX:
@@ -115,8 +115,8 @@ class ModelChoices:
         return await trio.to_thread.run_sync(work, limiter=self._estimating, abandon_on_cancel=True)
 
 
-def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
-    fit = running_fit(status, outline.needs)
+def _estimate(outline: ModelOutline, status: NodeStatus, *, is_on_hub: bool = False) -> ModelEstimate:
+    fit = running_fit(status, outline.needs, is_on_hub=is_on_hub)
     if fit is None:
         return ModelEstimate(
             fits=None, verdict="not all nodes have reported their memory", context_tokens=outline.context_tokens

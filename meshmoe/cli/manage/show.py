@@ -24,7 +24,7 @@ from meshmoe.core.files import PACKED, cache_dir
 from meshmoe.core.resources import is_memory_limited
 from meshmoe.core.units import format_size
 from meshmoe.library.matching import is_among
-from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
+from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_fit, shared_options
 from meshmoe.library.places import find_part, needs_download
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.memory.needs import ModelNeeds
@@ -129,8 +129,10 @@ def show(directory: str | None, with_profiles: bool, as_json: bool, socket_path:
         _show_encoder(name, described, as_json=as_json)
         return
     found, needs = described
-    if status is not None:
-        found.mesh = running_fit(status, needs)
+    if status is not None and (is_served or directory is None):
+        found.mesh = shared_fit(status, needs)
+    elif status is not None:
+        found.mesh = running_fit(status, needs, is_on_hub=is_on_hub and part is None)
     if as_json:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
     else:
@@ -247,7 +249,7 @@ def _show(found: ModelInfo) -> None:
     stored = f"{' and '.join(found.formats[:3])}, {found.weight_bits:.1f} bits/weight"
     path = Path(found.directory)
     console.print(f"[bold]{name_of_store(path) or model_name(path)}[/]  {found.family} in {stored}")
-    console.print(f"context  {found.context_tokens} tokens")
+    console.print(f"context  {found.context_tokens:,} tokens at most, by the model's own limit")
     part = "slice" if found.dense else "expert"
     chosen = "all" if found.dense else found.top_k
     top = f", {chosen} of them for each token" if found.top_k else ""

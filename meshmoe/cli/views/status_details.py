@@ -62,7 +62,7 @@ def _details(status: NodeStatus) -> Iterator[Paragraph]:
         if gpu.memory_bytes_per_s:
             yield "GPU", f"the CPU reads the other {part}s at {_gigabytes_per_s(gpu.memory_bytes_per_s)}", ""
     if status.memory is not None:
-        yield from _memory(status.memory, part)
+        yield from _memory(status.memory, part, 0 if status.model is None else status.model.context_tokens)
     if not resting_note(status):  # These figures are of the shared model's current run.
         yield from _serving(status.serving, part)
     if status.coverage is not None:
@@ -89,9 +89,10 @@ def _gigabytes_per_s(bytes_per_s: float) -> str:
     return f"{rate:.0f} GB/s" if rate >= 100 else f"{rate:.3g} GB/s"
 
 
-def _memory(memory: MemoryStatus, part: str) -> Iterator[Paragraph]:
+def _memory(memory: MemoryStatus, part: str, present_tokens: int) -> Iterator[Paragraph]:
+    context = "context" if present_tokens in (0, memory.context_tokens) else "planned context"
     numbers = {
-        "context": f"context: {memory.context_tokens:,} tokens",
+        "context": f"{context}: {memory.context_tokens:,} tokens",
         "kv_cache": f"KV cache: {format_size(memory.kv_cache_bytes)}",
         "experts": f"{part}s: {format_size(memory.expert_bytes)}",
         "gpu_experts": f"{part}s on the GPU: {format_size(memory.gpu_expert_bytes)}",

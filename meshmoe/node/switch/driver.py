@@ -47,7 +47,7 @@ from meshmoe.mesh.switching.records import (
 from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.network.network import Network
 from meshmoe.node.switch.files import ModelFiles
-from meshmoe.node.switch.preparing import Candidate, Preparer, failure
+from meshmoe.node.switch.preparing import Candidate, Preparer, failure, release_buffers
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.phase import Phase
@@ -278,7 +278,7 @@ class SwitchDriver:
             return None
         if candidate is not None:
             self.files.keep_open(switch.model.digest, candidate)
-        await trio.lowlevel.checkpoint()
+        await release_buffers(switch)
         preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed, self._until_turn_may_end)
         self._assignment.fetch = preparer.fetch
         try:

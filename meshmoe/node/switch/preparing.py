@@ -22,6 +22,7 @@ from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, Meshm
 from meshmoe.core.expert_sets import ExpertSet, ExpertSizes
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
+from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.hub.parts import HubParts, looked_up
 from meshmoe.library.hub.resuming import DamagedFileError
@@ -190,6 +191,13 @@ def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
     return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode(), outcome)
 
 
+async def release_buffers(switch: Switch) -> None:
+    """Return the buffers in which weights arrived to the system, so that they do not count as taken in an offer."""
+    if switch.model.origin and not switch.is_turn:
+        gc.collect()  # The tracebacks of a download's cancelled tasks refer to them.
+    await trio.to_thread.run_sync(system.release_free_memory)
+
+
 def _capacity(model: ModelRef, offer: MemoryOffer, peers: Peers) -> int:
     """Estimate how much of a model's experts a node can hold. Raises `CapacityError` if it cannot take part."""
     loads = (view.load for view in peers.serving().values())
@@ -264,6 +272,7 @@ class Preparer:
                 nursery.start_soon(self._report_progress)
                 candidate = await self._prepare(candidate, in_service=in_service)
                 nursery.cancel_scope.cancel()
+            await release_buffers(self._switch)
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
             await trio.sleep_forever()
         except* Exception as group:  # whatever is wrong with the new model, the old one must keep serving
@@ -280,6 +289,7 @@ class Preparer:
         switch = self._switch
         with self._downloading() as downloader:
             try:
+                offer = (offer or idle_offer(self._settings)).after_download()
                 self._report(**await self._space(offer, needs_disk=True), has_trunk=True)
                 await self._may_fetch.wait()
                 async with trio.open_nursery() as nursery:

@@ -20,9 +20,9 @@ from meshmoe.engine.kvcache.remote import local_layers
 from meshmoe.memory.division import (
     context_refusal,
     divide_memory,
+    expected_tokens,
     memory_limits,
     memory_on_routes,
-    pipeline_tokens,
     usable_offer,
 )
 from meshmoe.memory.machine import NodeMemory
@@ -98,8 +98,7 @@ async def release_buffers(peers: Peers) -> None:
 
 def require_context(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> None:
     """Raise `CapacityError` if the first of some nodes would refuse a shared model for its ``--context``."""
-    division = divide_memory(needs, [usable_offer(offer, needs) for offer in offers])
-    tokens = pipeline_tokens(needs, division)
+    tokens = expected_tokens(needs, [usable_offer(offer, needs) for offer in offers])
     if (problem := context_refusal(offers[0], needs, tokens, _memory_advice(has_mesh=True))) is not None:
         raise problem
 
@@ -296,4 +295,4 @@ class MemoryDriver:
     def expected_tokens(self) -> int:
         """Return the context that this node and its peers will have once the routes have settled; 0 without peers."""
         offers = self._offers()
-        return pipeline_tokens(self._needs, divide_memory(self._needs, offers)) if len(offers) > 1 else 0
+        return expected_tokens(self._needs, offers) if len(offers) > 1 else 0

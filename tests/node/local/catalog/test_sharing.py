@@ -145,6 +145,7 @@ async def open_world(directory, monkeypatch):
     monkeypatch.setattr(downloading, "STALL_S", 2.0)
     for kind in ("DATA", "STATE"):
         monkeypatch.setenv(f"XDG_{kind}_HOME", str(directory / kind))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     with open_catalog_hub() as hub:
         in_this_process(hub, monkeypatch)
         async with open_test_mesh(directory) as mesh:
@@ -191,6 +192,18 @@ async def test_a_model_with_minimaxs_shape_takes_five_limited_requests_per_node_
             nursery.cancel_scope.cancel()
         assert len([file for file in world.hub.limited if file.endswith(".safetensors")]) > 1
         assert max(world.hub.limited.values()) <= 5 * len(world.nodes), world.hub.limited
+
+
+@in_trio
+async def test_show_names_the_context_that_the_status_has(tmp_path, monkeypatch):
+    async with open_world(tmp_path, monkeypatch) as world:
+        await world.publish("acme/chat")
+        await until(lambda: all(peer.memory_offer for peer in world.nodes["a"].status().peers))
+        assert "fits with an estimated context" in (await world.command("a", "show", "acme/chat")).output
+        await world.share("a", "acme/chat", "none")
+        tokens = world.nodes["a"].status().model.context_tokens
+        for name in ([], ["acme/chat"]):
+            assert f"its present context of {tokens:,} tokens" in (await world.command("a", "show", *name)).output
 
 
 @in_trio
