@@ -133,9 +133,9 @@ def test_tiny_models(tmp_path: Path) -> None:
     weights_bytes = (second / "model.safetensors").stat().st_size
 
     async def main() -> None:
-        models = {"m1": first, "tiny-moe": second}
+        models = {"m1": first, REPO: second}
         expected = {name: await answers_alone(tmp_path / f"a{name}", path) for name, path in models.items()}
-        assert expected["m1"] != expected["tiny-moe"]
+        assert expected["m1"] != expected[REPO]
         async with open_local_mesh(tmp_path / "m") as mesh:
             scenario = Scenario(mesh, expected)
             await scenario.there_and_back(str(first), REPO)
@@ -184,8 +184,7 @@ def test_published_models(tmp_path: Path) -> None:
     fetched(names[1])
 
     async def main() -> None:
-        paths = [find_model(name) for name in names]
-        expected = {path.name: await answers_alone(tmp_path / f"a{at}", path) for at, path in enumerate(paths)}
+        expected = {name: await answers_alone(tmp_path / f"a{at}", find_model(name)) for at, name in enumerate(names)}
         async with open_local_mesh(tmp_path / "m") as mesh:
             await Scenario(mesh, expected, XDG_DATA_HOME=data_home).there_and_back(*names)
 

@@ -12,7 +12,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import raise_write_error, write_whole
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
-from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj
+from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj, mmproj_digest
 from meshmoe.library.hub.staging import Staging
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import SINGLE_FILE
@@ -42,7 +42,7 @@ def assemble_store(
         name: The name under which the model is listed.
 
     Returns:
-        The manifest, which is that of the whole download, and the digest of the vision encoder that peers can fetch.
+        The manifest, which is that of the whole download, and the digest of the vision encoder, if there is one.
 
     Raises:
         MeshmoeError: The disk is full, or has failed.
@@ -52,7 +52,7 @@ def assemble_store(
     try:
         with closing(PartialStore(directory, manifest)) as store:
             write_whole(directory / NAME_FILE, name.encode())
-            encoder_digest = _keep_encoder(heads, directory / ENCODER)
+            encoder_digest = _keep_encoder(heads, directory / ENCODER, staging.directory)
             _keep_mtp(heads, directory / MTP_NAME)
             for unit in store.missing():
                 if unit.kind == "file":
@@ -65,7 +65,7 @@ def assemble_store(
     return manifest, encoder_digest
 
 
-def _keep_encoder(heads: Checkpoint, place: Path) -> str:
+def _keep_encoder(heads: Checkpoint, place: Path, work: Path) -> str:
     """Store the vision encoder, if there is one. That of a GGUF model is converted, and is only for this node."""
     if (encoder := heads.vision_encoder) is not None:
         expect_digest(place, encoder.digest.hex())
@@ -77,6 +77,7 @@ def _keep_encoder(heads: Checkpoint, place: Path) -> str:
                 converted = encoder_directory(mmproj, heads)
             shutil.rmtree(place, ignore_errors=True)
             shutil.move(converted, place)
+            return mmproj_digest(heads, work).hex()
     except CheckpointError as error:
         logger.warning("the model will take no images: %s", error)
     return ""

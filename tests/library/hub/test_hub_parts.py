@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj
+from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj, mmproj_digest
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.hub import client as client_module
 from meshmoe.library.hub import verifying
@@ -93,7 +93,8 @@ def in_parts(state: Path, origin: str = ORIGIN) -> PartialStore:
                 staging.put_experts(layer.ordinal, dict(zip(indices, units, strict=True)))
         with closing(parts.fetch_other_weights(staging.directory)) as heads:
             verify(parts, heads, staging)
-            manifest, _ = assemble_store(heads, staging, staging.digests, state, "name")
+            manifest, encoder_digest = assemble_store(heads, staging, staging.digests, state, "name")
+    (state / "encoder digest").write_text(encoder_digest)
     store = PartialStore.open(store_for(state, manifest.model_digest))
     while staging.move_batch(store):
         pass
@@ -221,6 +222,7 @@ def test_the_vision_encoder_comes_along(hub: Hub, tmp_path: Path) -> None:
     whole = Checkpoint.open(hub.directory)
     converted = encoder_directory(find_mmproj(whole), whole) / "model.safetensors"
     assert (in_parts(tmp_path).directory / "tower" / "model.safetensors").read_bytes() == converted.read_bytes()
+    assert (tmp_path / "encoder digest").read_text() == mmproj_digest(whole, tmp_path).hex() != ""
 
 
 def test_broken_answers_and_expired_addresses_are_retried_without_the_key(
