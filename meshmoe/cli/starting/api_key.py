@@ -63,16 +63,20 @@ def kept_api_key() -> str | None:
 
 
 def portable_api_key() -> bytes:
-    """Return a content for `kept_key_path` that names no file, for a backup. It is empty without a usable key."""
-    with suppress(ConfigError):
-        if (key := kept_api_key()) is not None:
-            return msgspec.json.encode(_Kept(key=key))
-    return b""
+    """Return a content for `kept_key_path` that names no file, for a backup. It is empty if no key is kept.
+
+    For an unusable key, it is one that `holds_api_key` rejects, so that the port is not restored without it.
+    """
+    try:
+        key = kept_api_key()
+    except ConfigError:
+        return msgspec.json.encode(_Kept())
+    return b"" if key is None else msgspec.json.encode(_Kept(key=key))
 
 
 def holds_api_key(content: bytes) -> bool:
     """Return whether a content of `kept_key_path` gives a key on this machine. Earlier backups may only name a file."""
     with suppress(ValueError, ConfigError):
         kept = msgspec.json.decode(content, type=_Kept)
-        return bool(kept.key or read_api_key(Path(kept.file)))
+        return bool(kept.key or (kept.file and read_api_key(Path(kept.file))))
     return False

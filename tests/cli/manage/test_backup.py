@@ -374,8 +374,11 @@ def test_the_key_of_a_flags_file_is_saved_itself(tmp_path, machine, invoke):
     (tmp_path / "old/key.txt").write_text("a-long-secret-of-the-office")
     keep_api_key(tmp_path / "old/key.txt")
     invoke("backup", str(tmp_path / "backup"))
-    shutil.rmtree(tmp_path / "old")
+    (tmp_path / "old/key.txt").unlink()
+    assert "has lost the API key" in invoke("backup", str(tmp_path / "backup")).stderr
+    assert "is not in the backup" in invoke("backup", str(tmp_path / "keyless")).stderr
     machine("new")
+    assert "left out the setting http: " in invoke("restore", str(tmp_path / "keyless")).stdout
     assert "and 1 setting" in invoke("restore", str(tmp_path / "backup")).stdout
     assert kept_api_key() == "a-long-secret-of-the-office"
 

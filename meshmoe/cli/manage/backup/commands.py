@@ -31,7 +31,7 @@ from meshmoe.cli.manage.backup.file import (
 from meshmoe.cli.manage.backup.losses import damaged_chats, losses
 from meshmoe.cli.manage.backup.settings import Machine, named_files, restored_settings
 from meshmoe.cli.options import PATH, socket_option
-from meshmoe.cli.starting.api_key import kept_key_path
+from meshmoe.cli.starting.api_key import holds_api_key, kept_key_path
 from meshmoe.cli.starting.own_mesh import usual_state
 from meshmoe.core.config import parse_settings
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
@@ -73,7 +73,7 @@ def backup(file: Path, state: Path | None, socket_path: Path) -> None:
     summary = _summary(keys_count, _count(saved, chats), len(saved.presets), len(parse_settings(saved.settings)))
     click.echo(f"saved {summary} in {file}")
     unreadable = [path for key, path in named_files(saved.settings).items() if key not in saved.files]
-    if not saved.api_key and os.path.lexists(kept_key_path()):
+    if saved.api_key and not holds_api_key(saved.api_key):
         unreadable.append(kept_key_path())
     for path in unreadable:
         click.echo(f"warning: {path} cannot be read, so it is not in the backup", err=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import msgspec
@@ -13,7 +12,7 @@ from meshmoe.cli.chat.files import SavedChat, chats_dir
 from meshmoe.cli.manage.backup.contents import Saved
 from meshmoe.cli.manage.backup.file import Backup
 from meshmoe.cli.manage.backup.settings import named_files
-from meshmoe.cli.starting.api_key import kept_key_path
+from meshmoe.cli.starting.api_key import holds_api_key, kept_key_path
 from meshmoe.core.config import parse_settings
 from meshmoe.core.files import decode_text
 from meshmoe.core.units import plural
@@ -96,7 +95,7 @@ def _lost_files(before: Saved, saved: Saved) -> Iterator[str]:
     for key, path in named_files(saved.settings).items():
         if before.files.get(key) and not saved.files.get(key):
             yield str(path)
-    if before.api_key and not saved.api_key and os.path.lexists(kept_key_path()):
+    if holds_api_key(before.api_key) and saved.api_key and not holds_api_key(saved.api_key):
         yield f"the API key of {kept_key_path()}"
     if before.usage and not saved.usage:
         yield "the usage"

@@ -86,17 +86,18 @@ def restored_settings(text: str, files: Mapping[str, bytes], api_key: bytes, mac
     for setting in saved:
         if setting not in wanted and (setting.key not in own or own[setting.key].value != setting.value):
             result.kept.append(setting.key)
-    if holds_api_key(api_key) and not portable_api_key():
+    has_own_key = holds_api_key(portable_api_key())
+    if holds_api_key(api_key) and not has_own_key:
         result.files[kept_key_path()] = api_key
     places = _places_for(files, own_text, text, own)
     contents = {key: files[key] for key in places}
     check = _Check(machine, list(own.values()), contents, has_key=kept_key_path() in result.files)
-    has_lost_key = bool(api_key) and not holds_api_key(api_key) and not portable_api_key()
+    has_lost_key = bool(api_key) and not holds_api_key(api_key) and not has_own_key
     added = []
     for group in _groups(wanted):
         keys = tuple(setting.key for setting in group)
         if has_lost_key and "http" in keys and "api-key-file" not in keys:
-            result.refused[keys] = "the backup lacks the file of the port's API key"
+            result.refused[keys] = "the backup lacks the port's API key"
         elif problem := check.add(group):
             key_only = [setting for setting in group if setting.key == "api-key-file" and len(group) > 1]
             if key_only and not check.add(key_only):  # it protects the port that the user opens instead
