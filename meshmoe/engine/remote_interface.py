@@ -180,6 +180,7 @@ class LayerCall(NamedTuple):
         rows: For each missing expert (ascending), the rows of ``hidden`` routed to it, in canonical order.
         decode: True for a decode step, False for prefill.
         stats: The request's counters. The implementation adds bytes and retries to them.
+        parts: The number of such calls that the step makes at once, each for some of its tokens. They share the links.
     """
 
     layer: int
@@ -187,6 +188,7 @@ class LayerCall(NamedTuple):
     rows: dict[int, list[int]]
     decode: bool
     stats: GenerationStats
+    parts: int = 1
 
 
 class RemoteExperts(Protocol):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -49,8 +49,15 @@ class CallingBackend(Protocol):
         """Report that a batch begins to wait for a peer."""
 
 
+class AskedExperts(NamedTuple):
+    """A remote expert call that is under way."""
+
+    asked: LayerCall
+    call: Call[dict[int, Tensor]]
+
+
 class PeerCalls:
-    """Makes one batch's calls to peers, one at a time.
+    """Makes one batch's calls to peers, and waits for one at a time.
 
     Attributes:
         job: The job in which the batch runs.
@@ -76,20 +83,20 @@ class PeerCalls:
         if self.awaited is not None:
             self.awaited.abandon()
 
-    def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]]) -> Call[dict[int, Tensor]]:
+    def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]], parts: int = 1) -> AskedExperts:
         """Start a remote expert call; see `LayerCall`. Raises `ExpertUnavailableError` if the node has no peers."""
         remote = self._backend.remote
         row = self.rows[0]
         if remote is None or not self.job.may_call:
             named = ", ".join(str(ExpertId(layer, expert)) for expert in wanted)
             raise ExpertUnavailableError(f"not resident, and there are no peers to ask: experts {named}")
-        self._asked = LayerCall(layer, hidden, wanted, row.decode, row.stats)
-        return self.job.ask(remote.compute, self._asked)
+        asked = LayerCall(layer, hidden, wanted, row.decode, row.stats, parts)
+        return AskedExperts(asked, self.job.ask(remote.compute, asked))
 
-    def outputs(self, call: Call[dict[int, Tensor]]) -> dict[int, Tensor]:
+    def outputs(self, pending: AskedExperts, rounds: int = 1) -> dict[int, Tensor]:
         """Wait for the outputs of `ask`, in the requested order. Raises like `wait`, or `PeerError` for a bad reply."""
-        answers = self.wait(call)
-        layer, hidden, wanted, *_ = self._asked
+        answers = self.wait(pending.call, rounds)
+        layer, hidden, wanted, *_ = pending.asked
         for expert, rows in wanted.items():
             answer = answers.get(expert)
             if answer is None or answer.shape != (len(rows), hidden.shape[1]) or answer.dtype != hidden.dtype:

@@ -201,7 +201,8 @@ class Client:
         if not search.waiting:
             return search.outputs
         stats = call.stats
-        left_s = self.patience.total_s - stats.stalled_s - (trio.current_time() - began_s)
+        stalled_s = stats.stalled_s
+        left_s = self.patience.total_s - stalled_s - (trio.current_time() - began_s)
         self._retrying[id(search)] = call.layer, search, began_s
         try:
             with trio.move_on_after(max(0.0, left_s)):
@@ -210,7 +211,7 @@ class Client:
                     await self._attempt(call, search)
         finally:
             del self._retrying[id(search)]
-        stats.stalled_s += trio.current_time() - began_s
+        stats.stalled_s = max(stats.stalled_s, stalled_s + trio.current_time() - began_s)  # parts stall together
         if not search.waiting:
             return search.outputs
         names = ", ".join(str(ExpertId(call.layer, index)) for index in search.waiting)
@@ -243,7 +244,7 @@ class Client:
                 await self._await_change(call, search)
             return
         counts = {expert: len(call.rows[expert]) for expert in askable}
-        size_bytes = row_bytes(call.hidden)
+        size_bytes = call.parts * row_bytes(call.hidden)
         planned = plan_calls(
             call.layer, counts, size_bytes, askable, self._mesh, self.times, self.patience, decode=call.decode
         )

@@ -86,6 +86,7 @@ class _Table(Structure):
         ("reports_steps", c_int64),
         ("lone_layers", c_int64),
         ("lone_ns", c_int64),
+        ("called", c_void_p),
     )
 
 
@@ -267,6 +268,8 @@ class Relay:
         self._numbers = (c_int32 * max(NODES_MAX, RELAY_ROWS_MAX * model.top_k))()
         self._chosen = np.full((len(engine.residents.addresses), RELAY_ROWS_MAX, model.top_k), -1, np.int32)
         self._table.chosen = self._chosen.ctypes.data
+        self._called = self._chosen.copy()
+        self._table.called = self._called.ctypes.data
         self.reset_sequences()
 
     def serve(self, job: Job) -> None:

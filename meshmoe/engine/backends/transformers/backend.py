@@ -185,7 +185,7 @@ class TransformersBatch(Batch):
         groups = group_by_expert(index, weights)
         held = {at: self.engine.pool.get(ExpertId(layer, at)) for at in groups}
         away = {at: groups[at].rows.tolist() for at in groups if held[at] is None and at < experts.n_experts}
-        call = self.peers.ask(layer, aligned(hidden), away) if away else None
+        pending = self.peers.ask(layer, aligned(hidden), away) if away else None
         outputs = dict[int, Tensor]()
         try:
             for at, expert in held.items():
@@ -193,11 +193,11 @@ class TransformersBatch(Batch):
                     x = hidden.index_select(0, groups[at].rows)
                     outputs[at] = x if expert is None else expert.compute(experts.module, x, reading.threads)
         except BaseException:
-            if call is not None:
-                call.abandon()
+            if pending is not None:
+                pending.call.abandon()
             raise
-        if call is not None:
-            outputs |= reading.in_job(partial(self.peers.outputs, call))
+        if pending is not None:
+            outputs |= reading.in_job(partial(self.peers.outputs, pending))
         chosen = index.reshape(place.stop - place.start, -1).numpy()
         chosen = np.where(chosen < experts.n_experts, chosen, -1)
         self._routed[layer, place, : chosen.shape[1]] = chosen

@@ -18,6 +18,35 @@ static int layer_with_experts(const Model *m, int moe) {
     return at < m->layer_count && moe >= 0 ? at : -1;
 }
 
+/* Move the calls of a step that has ended to `chosen`. Python gets them at times even if it has not asked, so that it
+ * notices when a GPU begins to offload. */
+static void end_called_step(Relay *r) {
+    const size_t row_bytes = 4 * (size_t)r->model->top_k;
+    for (int row = 0; row < r->called_rows; row++, r->chosen_rows++) {
+        for (int64_t moe = 0; moe < r->b.moe_layers; moe++) {
+            int32_t *from = r->called + (moe * RELAY_ROWS + row) * r->model->top_k;
+            memcpy(r->chosen + (moe * RELAY_ROWS + r->chosen_rows % RELAY_ROWS) * r->model->top_k, from, row_bytes);
+            memset(from, -1, row_bytes);
+        }
+    }
+    r->called_rows = 0;
+    r->reports_steps |= r->chosen_rows >= RELAY_ROWS / 2;
+}
+/* Record a call like a router's choices, for the GPU's cache. Which of its rows has called an expert does not matter. A
+ * second call for a layer begins another step. */
+static void note_called(Relay *r, const ExpertsHead *h, const int32_t *numbers, const int32_t *starts) {
+    int32_t *called = r->called + (int64_t)h->layer * RELAY_ROWS * r->model->top_k;
+    if (*called >= 0) {
+        end_called_step(r);
+    }
+    for (int i = 0; i < h->experts; i++) {
+        for (int pair = starts[i]; pair < starts[i + 1]; pair++) {
+            called[pair] = numbers[i];
+        }
+    }
+    r->called_rows = h->rows > r->called_rows ? h->rows : r->called_rows;
+}
+
 /* Compute the experts that a message asks for, and reply. Returns 0 if the message is malformed. */
 static int serve_experts(Relay *r, const RelayMessage *message) {
     const Model *m = r->model;
@@ -81,6 +110,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     r->pairs += h->pairs;
     relay_send(r, message->sender, made, size); /* if this is lost, the home node retries */
     free(made);
+    note_called(r, h, numbers, starts);
     return 1;
 }
 /* Serve the next queued message if it is an expert call. Returns whether it was. */
@@ -185,9 +215,7 @@ int64_t meshmoe_relay_take_experts(const Relay *r, Workspace *b, int moe, const 
     if (size != 8 + p.count * row_bytes || !all_finite(m->dtype, answer + 8, (int64_t)p.count * n)) {
         return -1;
     }
-    for (int i = 0; i < p.count; i++) {
-        take_numbers(m->dtype, answer + 8 + i * row_bytes, n, b->outputs + p.places[i] * padded(n));
-    }
+    meshmoe_store_outputs(m, b, layer_with_experts(m, moe), answer + 8, p.places, p.count);
     int64_t took;
     memcpy(&took, answer, 8);
     return took;

@@ -145,7 +145,9 @@ typedef struct {
     /* The layers and the time of the steps with a single row, which show this machine's speed. Python resets them. */
     int64_t lone_layers;
     int64_t lone_ns;
+    int32_t *called; /* like `chosen`, for the expert calls of a peer's step that may not have ended yet */
     /* Python does not read the remaining fields. */
+    int32_t called_rows;
     Zmq zmq;
     char node[NAME_BYTES];
     uint64_t version;

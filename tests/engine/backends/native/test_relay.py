@@ -133,6 +133,18 @@ def test_truncated_or_altered_expert_calls_are_refused_or_reported(ends):
     assert ends.relay._table.refused + len(ends.heard) < len(messages)
 
 
+def test_expert_calls_are_reported_to_the_cache_a_step_at_a_time(ends, monkeypatch):
+    reports = []
+    monkeypatch.setattr(ends.engine, "note_relayed", lambda chosen, first: reports.append((chosen.copy(), first)))
+    assert ends.asker.ask_experts(ends.workspace, 0, [2, 5], HERE, 9)
+    ends.compute(*[ends.asked.recv()] * 17)
+    assert ends.relay.waiting
+    ends.relay._serve_queued()
+    ((chosen, first),) = reports
+    assert (first, *chosen.shape[:2]) == (0, 1, 32)
+    assert sorted(chosen[chosen >= 0]) == [2] * 32 + [5] * 16
+
+
 @pytest.mark.parametrize("basis", [b"weights", b"other weights"])
 def test_only_the_same_weights_and_arithmetic_are_served(ends, basis):
     asker, text, called = ends.new_relay(THERE, basis), ends.engine.sequence(), []

@@ -6,7 +6,7 @@ and the peers' outputs pass through the workspace.
 
 from __future__ import annotations
 
-from ctypes import POINTER, c_float, cast
+from ctypes import POINTER, byref, c_float, cast
 from functools import partial
 from time import perf_counter
 from typing import Protocol
@@ -14,12 +14,18 @@ from typing import Protocol
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.backends.peer_calls import DirectCaller, PeerCalls
-from meshmoe.native.library import WorkspaceTable
+from meshmoe.engine.backends.peer_calls import AskedExperts, DirectCaller, PeerCalls
+from meshmoe.native.library import WorkspaceTable, locked_library
 from meshmoe.native.matrix import PANEL
+
+_PARTS_MAX = 4
+_PART_BYTES_MIN = 2 << 20
+"""A large call is divided by rows, so that encrypting, sending, computing and storing overlap. Each part reads the
+experts again, which would slow down a holder if there were many."""
 
 
 class CallingEngine(Protocol):
@@ -58,29 +64,44 @@ class MissingExperts:
     def _ask_experts(self, at: int, chosen: NDArray[np.int32]) -> None:
         """Fill in the outputs of all of a layer's selected experts, local and remote, with failover."""
         moe = self._model.moe[at]
-        rows = len(chosen)
         away = (chosen >= 0) & (self._engine.residents.addresses[moe][chosen] == 0)
-        if not away.any():  # the experts became resident during a failed call to a peer
+        # There are none if the experts became resident during a failed call to a peer.
+        pairs = np.flatnonzero(away).astype(np.int32)
+        size_bytes = len(pairs) * self._model.expert_hidden * self._model.dtype.itemsize
+        count = max(1, min(_PARTS_MAX, size_bytes // _PART_BYTES_MIN))
+        parts = list[tuple[AskedExperts, dict[int, NDArray[np.int32]]]]()
+        try:
+            for own in np.array_split(pairs, count):
+                if len(own):
+                    parts.append(self._ask_part(moe, chosen, own, count))
             self._compute_resident(at)
-            return
-        # Replies are ordered by expert and then by row.
-        pairs = np.flatnonzero(away)
+            for number, (pending, places) in enumerate(parts):
+                for expert, outputs in self._peers.outputs(pending, rounds=int(not number)).items():
+                    self._store(at, outputs.contiguous(), places[expert])
+        finally:
+            for pending, _ in parts:
+                pending.call.abandon()
+
+    def _ask_part(
+        self, moe: int, chosen: NDArray[np.int32], pairs: NDArray[np.int32], parts: int
+    ) -> tuple[AskedExperts, dict[int, NDArray[np.int32]]]:
+        """Call peers for some ascending indices into ``chosen``. Returns the call, and each expert's indices."""
+        top_k = self._model.top_k
+        first = int(pairs[0]) // top_k
+        hidden = self._inputs()[first : int(pairs[-1]) // top_k + 1].to(self._model.dtype, copy=True)
         pairs = pairs[np.argsort(chosen.ravel()[pairs], kind="stable")]
         experts, starts = np.unique(chosen.ravel()[pairs], return_index=True)
         places = dict(zip(experts.tolist(), np.split(pairs, starts[1:]), strict=True))
-        wanted = {expert: (own // self._model.top_k).tolist() for expert, own in places.items()}
-        hidden = torch.from_numpy(self._floats(self._workspace.normed, rows)).to(self._model.dtype, copy=True)
-        call = self._peers.ask(moe, hidden, wanted)
-        try:
-            self._compute_resident(at)
-        except BaseException:
-            call.abandon()
-            raise
-        outputs = self._floats(self._workspace.outputs, rows * self._model.top_k)
-        for expert, found in self._peers.outputs(call).items():  # One at a time, the floats stay in the CPU's cache.
-            outputs[places[expert]] = found.float().numpy()
+        wanted = {expert: (own // top_k - first).tolist() for expert, own in places.items()}
+        return self._peers.ask(moe, hidden, wanted, parts), places
 
-    def _floats(self, address: int, rows: int) -> NDArray[np.float32]:
-        """Return a view of the experts' inputs or outputs, without the padding at the end of each row."""
+    def _inputs(self) -> Tensor:
+        """Return a view of the experts' inputs, without the padding at the end of each row."""
         width = self._model.expert_hidden
-        return np.ctypeslib.as_array(cast(address, POINTER(c_float)), (rows, width + -width % PANEL))[:, :width]
+        shape = self._workspace.count, width + -width % PANEL
+        return torch.from_numpy(np.ctypeslib.as_array(cast(self._workspace.normed, POINTER(c_float)), shape))[:, :width]
+
+    def _store(self, at: int, outputs: Tensor, places: NDArray[np.int32]) -> None:
+        model = byref(self._engine.residents.model)
+        workspace = byref(self._workspace)
+        locked_library().meshmoe_store_outputs(model, workspace, at, outputs.data_ptr(), places.tobytes(), len(places))

@@ -15,6 +15,7 @@ from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.offload import missing
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
@@ -146,8 +147,9 @@ def test_a_remote_layer_takes_one_wait_and_two_launches(mesh):
 
 
 @pytest.mark.slow
-def test_a_long_prompt_stays_on_both_gpus_and_moves_in_pieces(stack, tmp_path):
+def test_a_long_prompt_stays_on_both_gpus_and_moves_in_pieces(stack, tmp_path, monkeypatch):
     """Each layer's remote outputs exceed the staging buffers."""
+    monkeypatch.setattr(missing, "_PARTS_MAX", 1)
     changes = {"hidden_size": 1024, "num_hidden_layers": 1, "num_experts": 32, "num_experts_per_tok": 32}
     path = long_model("qwen3_moe", tmp_path, **changes)
     model = load_model(Checkpoint.open(path), torch.float32)
@@ -158,6 +160,19 @@ def test_a_long_prompt_stays_on_both_gpus_and_moves_in_pieces(stack, tmp_path):
     assert mesh.differences(caller.passes([270, 270]), [270, 270]) == []
     assert _costs(holder)[1] - waits[-1] == 2
     assert caller.cpu_pairs == holder.cpu_pairs == 0
+
+
+@pytest.mark.parametrize("rows", [1, 2, 30])
+def test_a_large_call_goes_out_in_parts_that_share_at_most_a_row(rows, mesh, monkeypatch):
+    monkeypatch.setattr(missing, "_PART_BYTES_MIN", 1)
+    caller, _ = mesh.pair()
+    calls = []
+    compute = caller.backend.remote.compute
+    caller.backend.remote.compute = lambda call: calls.append(call) or compute(call)
+    assert mesh.differences(list(caller.passes([rows])), [rows]) == []
+    first = [call for call in calls if call.layer == calls[0].layer]
+    assert len(first) == min(4, sum(len(own) for call in first for own in call.rows.values()))
+    assert sum(len(call.hidden) for call in first) < rows + len(first)
 
 
 @pytest.mark.parametrize("family", slow_except(GPU_FAMILIES, "qwen3_moe"))
