@@ -52,8 +52,12 @@ EVENT_FUNCTIONS = {
 }
 """The functions that let uploads overlap kernels. A device has all of them, and an ``upload_stream``, or none."""
 
-PINNING_FUNCTIONS = {"lock": "cuMemHostRegister_v2", "unlock": "cuMemHostUnregister"}
-"""The functions that pin existing memory, so that uploads need no staging copy. A device has both or neither."""
+PINNING_FUNCTIONS = {
+    "lock": "cuMemHostRegister_v2",
+    "unlock": "cuMemHostUnregister",
+    "locked_address": "cuMemHostGetDevicePointer_v2",
+}
+"""The functions that pin existing memory, which uploads and kernels then read in place. A device has all or none."""
 
 MORE_FUNCTIONS = {
     "capture": "cuStreamBeginCapture_v2",
@@ -129,7 +133,8 @@ class DriverTable(Structure):
     _fields_ = (
         *((name, c_void_p) for name in ("launch", "send", "fetch", "wait", "allocate", "release", "record", "await_")),
         *((name, c_void_p) for name in ("enter", "pin", "unpin", "copy", "fill")),
-        *((name, c_void_p) for name in ("new_event", "drop_event", "query", "follow", "lock", "unlock")),
+        *((name, c_void_p) for name in ("new_event", "drop_event", "query", "follow")),
+        *((name, c_void_p) for name in ("lock", "unlock", "locked_address")),
         ("launch_early", c_void_p),
         *((name, c_void_p) for name in ("capture", "captured", "make_graph", "repeat", "drop_graph", "drop_recording")),
         *((name, c_void_p) for name in ("pinned_address", "expect_work", "context", "stream", "event")),

@@ -105,7 +105,9 @@ class OffloadMeasures(Structure):
 
     _fields_ = (
         *((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")),
-        *((name, c_int64) for name in ("arrived", "refused_stages", "cpu_pairs")),
+        *((name, c_int64) for name in ("arrived", "refused_stages")),
+        *((name, c_double) for name in ("link_s", "layer_rows", "missed_bytes", "link_bytes")),
+        ("cpu_pairs", c_int64),
     )
 
 
@@ -281,9 +283,23 @@ class GpuModel:
         library().meshmoe_gpu_trim(self.address)
         self._check()
 
-    def note_pinned(self, layer: int, index: int, expert: ExpertTable | None) -> None:
-        """Upload an expert without a staging copy from now on, because it is pinned. None ends that."""
-        locked_library().meshmoe_gpu_note_pinned(self.address, layer, index, expert and byref(expert))
+    def note_pinned(self, layer: int, index: int, expert: ExpertTable | None, offset: int = 0) -> None:
+        """Let uploads and kernels read a pinned expert in place, the kernels at its address plus ``offset``.
+
+        None ends that. Raises `GpuError` if its kernels cannot be compiled.
+        """
+        if expert is not None:
+            self._load_formats(expert.up, expert.gate, expert.down)
+        locked_library().meshmoe_gpu_note_pinned(self.address, layer, index, expert and byref(expert), offset)
+
+    def divide_misses(self, eighths: int, undivided_rows_max: int) -> None:
+        """Set the GPU's share of the pinned experts that a decode step misses. In the smallest steps it takes all."""
+        locked_library().meshmoe_gpu_divide_misses(self.address, eighths, undivided_rows_max)
+
+    def time_link(self) -> None:
+        """Update ``measures.link_s`` by reading up to about 32 MiB of pinned experts. Raises `GpuError`."""
+        library().meshmoe_gpu_time_link(self.address)
+        self._check()
 
     def replay(self, routing_address: int, rows: int) -> None:
         """For benchmarks, replace the router's choices by int32 ``[rows, MoE layers, top k]``, or with 0 end that.

@@ -5,6 +5,7 @@
  * changes the results. */
 #pragma once
 #include <malloc.h>
+#include <sys/mman.h>
 #include <deque>
 #include <map>
 #include <memory>
@@ -35,6 +36,7 @@ int emulated_is_lazy; /* whether delayed commands run only when something waits 
 
 namespace {
 enum { WATCHED_BYTES = 64, STREAMS = 2, INVALID = 1, NO_MEMORY = 2, NOT_READY = 600, NOT_WHILE_CAPTURING = 900 };
+enum { PAGE_BYTES = 4096 };
 typedef std::function<void()> Work;
 typedef std::shared_ptr<bool> Mark; /* whether a stream has reached a point */
 struct Command {
@@ -52,6 +54,7 @@ std::deque<Command> streams[STREAMS];
 Recording *recording;
 Event default_event;
 std::map<uintptr_t, size_t> own_ranges, registered_ranges;
+std::map<uintptr_t, void *> kernels_copies; /* of registered ranges */
 
 uint64_t random_number() {
     emulated_delay_seed = (emulated_delay_seed * 6364136223846793005ull + 1442695040888963407ull) | 1;
@@ -219,8 +222,25 @@ int cuMemHostRegister_v2(void *at, size_t size, unsigned) {
     registered_ranges[(uintptr_t)at] = size;
     return 0;
 }
+/* Kernels get a copy at another address, which faults beyond its last page and once the memory is unregistered. */
+int cuMemHostGetDevicePointer_v2(uint64_t *there, void *at, unsigned) {
+    Guard guard(one_at_a_time);
+    if (!registered_ranges.count((uintptr_t)at)) {
+        return INVALID;
+    }
+    const size_t size = registered_ranges[(uintptr_t)at];
+    void *copy = mmap(nullptr, size + PAGE_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    mprotect(copy, size, PROT_READ | PROT_WRITE);
+    kernels_copies[(uintptr_t)at] = memcpy(copy, at, size);
+    *there = (uint64_t)copy;
+    return 0;
+}
 int cuMemHostUnregister(void *at) {
     Guard guard(one_at_a_time);
+    if (kernels_copies.count((uintptr_t)at)) {
+        munmap(kernels_copies[(uintptr_t)at], registered_ranges[(uintptr_t)at] + PAGE_BYTES);
+        kernels_copies.erase((uintptr_t)at);
+    }
     emulated_registered -= registered_ranges[(uintptr_t)at];
     registered_ranges.erase((uintptr_t)at);
     return 0;

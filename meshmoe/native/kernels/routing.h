@@ -142,14 +142,17 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
 /* Sorts (row, expert) pairs into tiles, within one thread block. The order of rows in a tile does not affect the
  * results. */
 struct Tiling {
-    enum { ELSEWHERE = -(1 << 30) };
-    int32_t next[EXPERTS_MAX]; /* an expert's pair count, then its next slot; negative if not on this GPU */
+    enum { ELSEWHERE = -(1 << 30), UNDIVIDED = 1 << 29 };
+    /* An expert's pair count, then its next slot; negative if this GPU does not compute it. Until divide() has decided
+     * that, the count begins at UNDIVIDED. */
+    int32_t next[EXPERTS_MAX];
     int32_t tiles;
     int32_t pairs;
 
     HERE_IN void begin(const GpuTiling &g) {
         for (int e = (int)threadIdx.x; e < g.expert_count; e += (int)blockDim.x) {
-            next[e] = g.experts[e].panels[UP] ? 0 : (int)ELSEWHERE;
+            const int in_ram = g.ram_eighths == EIGHTHS ? 0 : g.ram_eighths ? (int)UNDIVIDED : (int)ELSEWHERE;
+            next[e] = g.experts[e].is_in_ram ? in_ram : g.experts[e].panels[UP] ? 0 : (int)ELSEWHERE;
         }
         if (threadIdx.x == 0) {
             tiles = 0;
@@ -162,9 +165,33 @@ struct Tiling {
             atomicAdd(next + expert, 1);
         }
     }
+    /* Leave the CPU its share of the called experts in RAM. A thread has at most 32 experts. */
+    HERE_IN void divide(const GpuTiling &g) {
+        uint32_t taken = 0;
+        NO_UNROLL
+        for (int e = (int)threadIdx.x, bit = 0; e < g.expert_count; e += (int)blockDim.x, bit++) {
+            const int earlier = next[e] > UNDIVIDED ? e : 0;
+            int rank = 0;
+#pragma unroll 8
+            for (int other = 0; other < earlier; other++) {
+                rank += next[other] > UNDIVIDED;
+            }
+            taken |= (uint32_t)gpu_takes(rank, g.ram_eighths) << bit;
+        }
+        __syncthreads();
+        NO_UNROLL
+        for (int e = (int)threadIdx.x; e < g.expert_count; e += (int)blockDim.x, taken >>= 1) {
+            if (next[e] >= UNDIVIDED) {
+                next[e] = taken & 1 ? next[e] - UNDIVIDED : (int)ELSEWHERE;
+            }
+        }
+    }
     HERE_IN void make_tiles(const GpuTiling &g) {
         const int size = g.to.rows;
         __syncthreads();
+        if (g.ram_eighths % EIGHTHS) {
+            divide(g);
+        }
         NO_UNROLL
         for (int e = (int)threadIdx.x; e < g.expert_count; e += (int)blockDim.x) {
             const int rows = next[e];

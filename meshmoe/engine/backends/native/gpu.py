@@ -2,8 +2,8 @@
 
 GPU memory (VRAM) holds the KV cache, then the trunk of the layers that the node computes (`GpuTrunk`), and in the rest
 the experts that the text needs (`meshmoe.engine.backends.native.offload`). The other experts stay in RAM, where the CPU
-computes them at the same time. `GpuLayers` evicts experts when other programs or a long prompt's buffers need VRAM.
-In a mesh, the layers that the routes give to this node come first.
+computes them at the same time, or the GPU reads them across PCIe. `GpuLayers` evicts experts when other programs or a
+long prompt's buffers need VRAM. In a mesh, the layers that the routes give to this node come first.
 
 With several GPUs (`meshmoe.engine.backends.native.gpu_division`), hidden states pass between them through RAM. A model
 with looped layers uses only one.

@@ -172,14 +172,20 @@ typedef struct {
     const uint8_t *packed; /* the rows in the prefill layout: see kernels/prefill.h */
 } GpuProduct;
 
-/* An expert's weights. The panels are null if it is not on this GPU. */
+/* An expert's weights. The panels are null if this GPU cannot reach it. */
 enum { UP, GATE, DOWN, PARTS_OF_EXPERT };
 typedef struct {
     const uint8_t *panels[PARTS_OF_EXPERT];
     const float *bias[PARTS_OF_EXPERT];
     float factor[PARTS_OF_EXPERT];
-    int32_t room;
+    int32_t is_in_ram; /* whether those addresses lead to pinned host memory */
 } GpuExpert;
+/* Of the called experts that are in RAM, the GPU reads some eighths across PCIe, and the CPU computes the others. Return
+ * whether the GPU takes the one that has `rank` such experts before it. */
+enum { EIGHTHS = 8 };
+CONSTEXPR_FN int gpu_takes(int rank, int eighths) {
+    return (rank * eighths + EIGHTHS / 2) % EIGHTHS + eighths >= EIGHTHS;
+}
 /* Some of the rows routed to one expert. Between UP and DOWN they are stored contiguously, from row `begin` on. */
 typedef struct __attribute__((aligned(16))) {
     GpuExpert expert;
@@ -410,6 +416,7 @@ typedef struct {
     int32_t expert_count;
     int32_t pairs;
     int32_t top_k;
+    int32_t ram_eighths; /* see gpu_takes() */
 } GpuTiling;
 typedef struct {
     const float *scores; /* [rows][stride] */

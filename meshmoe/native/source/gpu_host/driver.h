@@ -25,9 +25,10 @@ typedef struct {
     int (*query)(void *); /* DRIVER_NOT_READY until an event has happened */
     /* Makes a stream wait for an event. Null if there is only one stream, so that copies cannot overlap kernels. */
     int (*follow)(void *, void *, unsigned);
-    /* Pin memory that exists already, and undo that. Null if unsupported. */
+    /* Pin memory that exists already, undo that, and get the address by which kernels reach it. Null if unsupported. */
     int (*lock)(void *, size_t, unsigned);
     int (*unlock)(void *);
+    int (*locked_address)(uint64_t *, void *, unsigned);
     int (*launch_early)(const void *, void *, void **,
                         void **); /* programmatic dependent launch; null if unsupported */
     /* Graph capture and replay. Null if unsupported. */

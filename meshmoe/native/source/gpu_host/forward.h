@@ -1,8 +1,8 @@
 /* Launches the layers of a pass, directly or as CUDA graphs.
  *
- * In a layer with offloaded experts, the host must read the routing and compute its part. A decode step is therefore
+ * In a layer where the CPU may compute experts, the host must read the routing first. A decode step is therefore
  * recorded in segments, which end wherever the host has work. A replay runs the same code as a direct pass, but its
- * launches are left out and each segment is launched as a whole. Without offloading, a step is a single segment.
+ * launches are left out and each segment is launched as a whole. Without such layers, a step is a single segment.
  *
  * A pass that needs experts from peers pauses between two segments, and resumes with the next. */
 #pragma once
@@ -57,12 +57,12 @@ static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
     }
 }
 
-/* Route the rows and compute their experts: those in GPU memory on the GPU, and the rest as guests or concurrently on
+/* Route the rows and compute their experts: those in GPU memory on the GPU, and the rest there too or concurrently on
  * the CPU. Returns whether some experts are not on this node at all. */
 static int experts_gpu(Gpu *c, Workspace *b, int at) {
     const Model *m = c->model;
     const int rows = b->count;
-    const int whole = c->held[at].expected == ALL_EXPERTS;
+    const int whole = computes_all(c, at);
     const int streams = !whole && streams_all(c, b, at);
     const int needs_host = !whole && !streams;
     const GpuTiles tiles = choose_experts_gpu(c, at, rows);
@@ -71,11 +71,12 @@ static int experts_gpu(Gpu *c, Workspace *b, int at) {
         end_segment(c);
         TRY(c->graph_use == RECORDING ? 0 : c->driver.record(c->driver.event, c->driver.stream));
     }
-    const int has_launches = c->held[at].expected != NO_EXPERTS || c->layers[at].dense.up.outputs;
+    const int has_experts = c->held[at].expected != NO_EXPERTS || ram_eighths_of(c, at);
+    const int has_launches = has_experts || c->layers[at].dense.up.outputs;
     if (needs_host && has_launches) {
         begin_segment(c);
     }
-    if (c->held[at].expected != NO_EXPERTS) {
+    if (has_experts) {
         feed_gpu(c, at, tiles, rows * m->top_k);
     }
     feed_dense_gpu(c, c->layers + at, rows);
@@ -229,7 +230,8 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
         return forward_layers(c, b, begin, end, wanted, count, 0);
     }
     pass->shape =
-        (Shape){b->count, begin, end, count, last_of(b), has_runs(b), begin && b->picks_known, pass->number, c->memory};
+        (Shape){b->count,          begin,        end,      count, last_of(b), has_runs(b), begin && b->picks_known,
+                pass->ram_eighths, pass->number, c->memory};
     Graph *graph = find_graph(c);
     if (!graph) {
         return forward_first(c, b, begin, end, wanted, count);

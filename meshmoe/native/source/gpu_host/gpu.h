@@ -20,8 +20,8 @@
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
  *
  * Between layers, a batch's activations can return to host memory. Batches can therefore take turns, and the CPU can
- * take over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,
- * concurrently. */
+ * take over any part of the work with bit-identical results. The GPU and the CPU share the experts
+ * that do not fit in GPU memory. */
 #pragma once
 #include "gpu_host/forward.h"
 #include "gpu_host/outcome.h"
@@ -384,10 +384,12 @@ static int64_t picks_between(const Model *m, Workspace *b, int at) {
 }
 
 /* Copy the experts that layer `at` has selected, from the downloaded routing of all layers. */
-static void keep_routing(const Model *m, Workspace *b, int at, const uint8_t *chosen) {
+static void keep_routing(Gpu *c, Workspace *b, int at, const uint8_t *chosen) {
+    const Model *m = c->model;
     const int64_t picks = (int64_t)b->count * m->top_k;
     if (m->layers[at].moe >= 0) {
         memcpy(b->chosen + m->layers[at].moe * picks, chosen + 4 * m->layers[at].moe * picks, 4 * (size_t)picks);
+        count_misses(c, at, b->count, b->chosen + m->layers[at].moe * picks, (int)picks);
     }
 }
 /* Upload all that a pass reads. Returns the GPU address of the list of rows that need logits. */
@@ -401,6 +403,7 @@ static const int32_t *begin_pass(Gpu *c, Workspace *b, int begin, int end) {
     c->pass->begin = begin;
     c->pass->end = end;
     c->pass->first_visit = b->visit;
+    c->pass->ram_eighths = ram_eighths_for(c, rows);
     if (begin == 0) {
         parallel_for(b->threads, embed_rows, &(LayerContext){m, 0, b, 0, 0}, rows);
         begin_streams(m, b);
@@ -495,9 +498,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         FETCH(b->topk_indices, PICKED, 0, picks_bytes);
     }
     fetch_previous_sums(c, b);
-    pump_uploads(c);
-    TRY(c->driver.wait(c->driver.stream));
-    c->is_unsettled = 0;
+    wait_for_pass(c);
     if (samples) {
         keep_tokens(c, b, count, (const int32_t *)(const void *)logits_back);
     }
@@ -508,7 +509,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     b->result = has_result ? 0 : b->result;
     for (int i = c->pass->begin, visit = c->pass->first_visit; i != found || visit != b->visit;
          i = next_layer(m, i, visit)) {
-        keep_routing(m, b, i, chosen_back); /* that of other layers stays unchanged */
+        keep_routing(c, b, i, chosen_back); /* that of other layers stays unchanged */
         visit = next_visit(m, i, visit);
     }
     if (args && !samples) {

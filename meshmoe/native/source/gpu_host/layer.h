@@ -30,6 +30,16 @@ static void give_gpu(Gpu *c, int at, int rows) {
     launch_kernel(c, GIVE, rows, 1, 1, 1024, 0, &giving);
 }
 
+/* Return the GPU's share of a layer's called experts in RAM, in the current pass: see offload/misses.h. */
+static int ram_eighths_of(const Gpu *c, int at) {
+    return c->held[at].expected_ram == NO_EXPERTS ? 0 : c->pass->ram_eighths;
+}
+/* Return whether the GPU computes all of a layer's experts in the current pass, whatever the routing. */
+static int computes_all(const Gpu *c, int at) {
+    const LayerExperts *held = c->held + at;
+    return held->expected == ALL_EXPERTS || (held->expected_ram == ALL_EXPERTS && c->pass->ram_eighths == EIGHTHS);
+}
+
 /* -- the router ---------------------------------------------------------------------------------------------------- */
 
 /* The shared expert's gate is computed together with the router's scores if both have the same input. */
@@ -84,9 +94,9 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const Layer *t = c->layers + at;
     const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
     const int has_slices = m->router == NO_ROUTER;
-    if (rows > 1 || t->moe < 0 || !(plain || has_slices) || !c->driver.launch_early ||
-        c->held[at].expected != ALL_EXPERTS || c->replayed || t->expert_count > TOP_K_EXPERTS || t->top_k > 32 ||
-        reads_own(m, t) || !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1, 0)) {
+    if (rows > 1 || t->moe < 0 || !(plain || has_slices) || !c->driver.launch_early || !computes_all(c, at) ||
+        c->replayed || t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || reads_own(m, t) ||
+        !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1, 0)) {
         return (GpuTopK){0};
     }
     room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
@@ -201,7 +211,8 @@ static GpuTiling tiling_of(Gpu *c, LayerPairs of, int pairs, int experts) {
                        .to = {AT(GpuTile, TILES), from, from + count * size, count, size},
                        .expert_count = c->model->layers[of.at].expert_count,
                        .pairs = of.count,
-                       .top_k = c->model->top_k};
+                       .top_k = c->model->top_k,
+                       .ram_eighths = ram_eighths_of(c, of.at)};
 }
 /* Select each row's experts from the router's scores, and sort the rows into tiles for the experts on this GPU. */
 static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {

@@ -98,6 +98,7 @@ typedef struct {
     int32_t last;
     int32_t has_runs;
     int32_t picks_known;
+    int32_t ram_eighths;
     int32_t pass; /* the number of the Pass whose buffers it uses */
     int32_t memory;
 } Shape;
@@ -119,7 +120,8 @@ typedef struct Pass {
     int32_t begin;
     int32_t end;
     int32_t first_visit;
-    Shape shape; /* its `memory` is -1 if no graph suits the pass */
+    int32_t ram_eighths; /* the GPU's share of the called experts that it can read in RAM */
+    Shape shape;         /* its `memory` is -1 if no graph suits the pass */
     /* The Gpu's fields of these names at the pause. */
     int32_t segment;
     int32_t picks_gpu;
@@ -165,6 +167,10 @@ typedef struct {
     int32_t expected;
     int32_t steady_passes; /* since when it has had all or none */
     const Expert **pinned; /* [experts]: those whose weights are pinned in RAM, and otherwise null */
+    GpuExpert *in_ram;     /* [experts]: how kernels reach those; empty if they cannot */
+    int32_t readable;      /* the number of such entries */
+    int32_t reachable;     /* the number of experts that are on this GPU or have one */
+    int32_t expected_ram;  /* NO_EXPERTS if none is readable, ALL_EXPERTS if all are reachable */
 } LayerExperts;
 
 /* The ring of buffers in GUESTS through which prefill streams experts: see offload/guests.h. */
@@ -190,6 +196,13 @@ typedef struct {
     int64_t arrived; /* the uploads of meshmoe_gpu_upload() that have ended */
     /* A bit for each optional staging buffer that the driver has refused to pin. Clearing it allows another try. */
     int64_t refused_stages;
+    /* The recent seconds per byte in which kernels read experts in RAM. 0 until measured. */
+    double link_s;
+    /* Totals of the passes with few rows, in the layers that lack experts on the GPU: the rows of all those layers,
+     * the size of the experts in RAM that they have called, and about how much of that the GPU has read. */
+    double layer_rows;
+    double missed_bytes;
+    double link_bytes;
     int64_t cpu_pairs; /* the (row, expert) pairs that the CPU has computed */
 } OffloadMeasures;
 
@@ -255,6 +268,10 @@ typedef struct {
     LayerExperts *held;      /* [layers] */
     struct Uploads *uploads; /* null until the first: see offload/uploads.h */
     Guests guests;
+    /* See meshmoe_gpu_divide_misses(). */
+    int32_t ram_eighths;
+    int32_t undivided_rows_max;
+    int32_t timed_layer; /* the last one of meshmoe_gpu_time_link() */
     OffloadMeasures measures;
     /* For benchmarks: [replayed_rows][MoE layers][top k], the experts that replace the router's at each position. */
     const int32_t *replayed;
@@ -501,6 +518,7 @@ static void free_gpu(Gpu *c) {
         free((void *)c->layers[i].residuals);
         free(c->experts[i]);
         free(c->held[i].pinned);
+        free(c->held[i].in_ram);
     }
     while (c->slabs) {
         Slabs *slabs = c->slabs;
@@ -659,7 +677,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         }
         c->experts[i] = calloc((size_t)l->expert_count, sizeof(GpuExpert));
         c->held[i].pinned = calloc((size_t)l->expert_count, sizeof(Expert *));
-        if (!c->experts[i] || !c->held[i].pinned) {
+        c->held[i].in_ram = calloc((size_t)l->expert_count, sizeof(GpuExpert));
+        if (!c->experts[i] || !c->held[i].pinned || !c->held[i].in_ram) {
             c->error = -1;
         }
         c->table_stride = l->expert_count > c->table_stride ? l->expert_count : c->table_stride;

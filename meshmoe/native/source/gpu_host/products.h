@@ -121,8 +121,10 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
     if (is_vulkan || matmul_smem(all, count, least_of_two(all->stages, runs)) > c->driver.shared_bytes - 512) {
         all->stages = 1;
     }
-    all->prefetch_bytes =
-        all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
+    const int may_read_ram = all->top_k.experts && c->pass->ram_eighths; /* a prefetch could cross PCIe twice */
+    all->prefetch_bytes = all->tiles.tiles || may_read_ram
+                              ? 0
+                              : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
     const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
     const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
     expect_products(c, all, count);

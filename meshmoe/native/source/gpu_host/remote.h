@@ -1,4 +1,4 @@
-/* Computes experts for a peer. The calling side of a remote expert call is in offload/passes.h. */
+/* Computes single experts, for a peer or to time them. The calling side of a remote expert call is in offload/passes.h. */
 #pragma once
 #include "gpu_host/gpu.h"
 
@@ -36,7 +36,7 @@ static void send_call(Gpu *c, const Workspace *b, const ServedCall *call) {
     launch_kernel(c, ROUND, b->count, divide_up(blocks_of(in.n), 8), 1, 256, 0, &rounding);
 }
 
-/* Launch the experts [begin, end) of a call that are on the GPU or can be guests. `called` receives the rows of those
+/* Launch the experts [begin, end) of a call that the GPU computes. `called` receives the rows of those
  * that are left to the CPU. */
 static void feed_call(Gpu *c, const Workspace *b, const ServedCall *call, int begin, int end, int32_t *called) {
     const int32_t *starts = call->of.starts;
@@ -48,21 +48,23 @@ static void feed_call(Gpu *c, const Workspace *b, const ServedCall *call, int be
     room_for_use(c, Q8_INNER, (int64_t)sizeof(Q8Block) * count * blocks_of(width));
     int32_t *from = AT(int32_t, ASKED) + starts[begin];
     const LayerPairs of = {call->at, b->count, count, from + starts[call->of.count], from};
-    int experts = 0;
-    int pairs = 0;
+    ExpertWork work = {0};
     for (int i = begin; i < end; i++) {
         const int number = call->numbers[i];
         if (number >= 0 && is_on_gpu(c, call->at, number)) {
-            experts++;
-            pairs += starts[i + 1] - starts[i];
+            work.experts++;
+            work.pairs += starts[i + 1] - starts[i];
         } else if (number >= 0) {
             called[number] += starts[i + 1] - starts[i];
         }
     }
-    if (experts) {
-        const GpuTiling tiling = tiling_of(c, of, pairs, experts);
+    const ExpertWork in_ram = take_readable(c, call->at, called);
+    work.experts += in_ram.experts;
+    work.pairs += in_ram.pairs;
+    if (work.experts) {
+        const GpuTiling tiling = tiling_of(c, of, work.pairs, work.experts);
         launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
-        feed_gpu(c, call->at, tiling.to, pairs);
+        feed_gpu(c, call->at, tiling.to, work.pairs);
     }
     stream_called(c, b, of, called);
 }
@@ -125,6 +127,7 @@ static int serve_piece(Gpu *c, Workspace *b, const ServedCall *call, int begin, 
     const int done = !c->error && (!left || serve_on_cpu(c, b, call, begin, end, called));
     pump_uploads(c);
     TRY(c->driver.wait(c->driver.stream));
+    c->is_unsettled = 0;
     for (int first = begin, i = begin; i <= end && !c->error; i++) {
         if (i == end || is_left_to_cpu(call, i, called)) {
             parallel_copy(b->threads, call->y + starts[first] * stride, back + (starts[first] - starts[begin]) * stride,
@@ -135,14 +138,33 @@ static int serve_piece(Gpu *c, Workspace *b, const ServedCall *call, int begin, 
     return done && !c->error;
 }
 
+/* Compute a call, with this share of the experts in RAM on the GPU. Returns 0 on failure. */
+static int serve_call(Gpu *c, Workspace *b, const ServedCall *call, int ram_eighths) {
+    enum { PIECE_BYTES = 16 << 20 }; /* of outputs; the buffers for more would displace experts */
+    const Pairs *of = &call->of;
+    if (!take_free_pass(c)) {
+        return 0;
+    }
+    c->pass->ram_eighths = ram_eighths;
+    send_call(c, b, call);
+    const int64_t most = PIECE_BYTES / (4 * padded(given_to(c->model, call->at).n));
+    int done = 1;
+    for (int begin = 0, end; begin < of->count && done; begin = end) {
+        end = begin + 1;
+        while (end < of->count && of->starts[end + 1] - of->starts[begin] <= most) {
+            end++;
+        }
+        done = serve_piece(c, b, call, begin, end);
+    }
+    return done;
+}
+
 /* The GPU version of meshmoe_serve(), for layer `at`. Returns 0 if memory runs out or the GPU fails. */
 int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts, const int32_t *starts, int count,
                       const int32_t *from, const float *x, float *y) {
-    enum { PIECE_BYTES = 16 << 20 }; /* of outputs; the buffers for more would displace experts */
     const Layer *l = c->model->layers + at;
     const ServedCall call = {at, {experts, starts, count, from, 0}, malloc(4 * (size_t)count), x, y};
-    if (!call.numbers || !take_free_pass(c)) {
-        free(call.numbers);
+    if (!call.numbers) {
         return 0;
     }
     for (int i = 0; i < count; i++) {
@@ -155,15 +177,43 @@ int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts
     fit_threads(b->threads, b->count);
     TRY(c->driver.enter(c->driver.context));
     update_tables(c);
-    send_call(c, b, &call);
-    const int64_t most = PIECE_BYTES / (4 * padded(given_to(c->model, at).n));
-    int done = 1;
-    for (int begin = 0, end; begin < count && done; begin = end) {
-        for (end = begin + 1; end < count && starts[end + 1] - starts[begin] <= most;) {
-            end++;
-        }
-        done = serve_piece(c, b, &call, begin, end);
-    }
+    const int done = serve_call(c, b, &call, ram_eighths_for(c, b->count));
+    count_misses(c, at, b->count, call.numbers, count);
     free(call.numbers);
     return done;
+}
+
+/* Measure `link_s` by computing a row of zeros with some experts in RAM, from another layer each time. */
+void meshmoe_gpu_time_link(Gpu *c) {
+    enum { TIMED_BYTES = 32 << 20, TIMED_MAX = 32 };
+    const Model *m = c->model;
+    const Expert *experts[TIMED_MAX];
+    int32_t numbers[TIMED_MAX];
+    int32_t starts[TIMED_MAX + 1] = {0};
+    const int32_t from[TIMED_MAX] = {0};
+    int count = 0;
+    int64_t bytes = 0;
+    TRY(c->driver.enter(c->driver.context));
+    update_tables(c);
+    for (int tried = 0; tried < m->layer_count && !count; tried++) {
+        const int at = c->timed_layer = (c->timed_layer + 1) % m->layer_count;
+        for (int e = 0; c->held[at].readable && e < m->layers[at].expert_count; e++) {
+            if (is_readable(c, at, e) && !is_on_gpu(c, at, e) && count < TIMED_MAX && bytes < TIMED_BYTES) {
+                experts[count] = c->held[at].pinned[e];
+                bytes += expert_bytes(experts[count]);
+                numbers[count++] = e;
+                starts[count] = count;
+            }
+        }
+    }
+    const size_t stride = (size_t)padded(m->hidden);
+    float *rows = calloc(stride * (size_t)(1 + count), sizeof *rows);
+    const ServedCall call = {c->timed_layer, {experts, starts, count, from, 0}, numbers, rows, rows + stride};
+    const double began_s = now_s();
+    if (rows && count && serve_call(c, &(Workspace){.count = 1}, &call, EIGHTHS)) {
+        c->measures.link_s *= 1.1; /* a single slow trial changes little */
+        least_time(&c->measures.link_s, began_s, (double)bytes);
+    }
+    TRY(c->driver.wait(c->driver.stream)); /* even without a trial, a kernel may be reading the staged entries */
+    free(rows);
 }

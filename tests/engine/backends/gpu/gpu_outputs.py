@@ -34,8 +34,8 @@ DECODE = ([1], [1], [3], [1, 1], [1] * 4, [2, 1, 7], [1] * 16)
 """Passes: the rows of each text."""
 
 
-def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), layers=1, **how):
-    """`kinds` has pairs of a part of a tensor's name and its type."""
+def small_gguf(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), layers=1):
+    """Write a model, and return its path. `kinds` has pairs of a part of a tensor's name and its type."""
     settings = {
         "attention.head_count": heads,
         "attention.head_count_kv": 1,
@@ -58,7 +58,12 @@ def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, 
     for part, kind in kinds:
         tensors |= {name: replace(tensor, kind=kind) for name, tensor in tensors.items() if part in name}
     write_random_gguf(tmp_path / "small.gguf", shape.metadata(layers) | byte_vocabulary(shape.vocabulary), tensors)
-    checkpoint = Checkpoint.open(tmp_path / "small.gguf")
+    return tmp_path / "small.gguf"
+
+
+def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), layers=1, **how):
+    """Load the model of `small_gguf`."""
+    checkpoint = Checkpoint.open(small_gguf(tmp_path, weights, hidden, heads, head_dim, experts, kinds, layers))
     model = load_model(checkpoint, **how)
     return model.native, resident_pool(model, checkpoint)
 

@@ -29,6 +29,7 @@ from meshmoe.lab.bench.gpu.measure import equal_shares, fill
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import EVENT_FUNCTIONS, PINNING_FUNCTIONS
+from meshmoe.native.gpu_model import OffloadMeasures
 from meshmoe.native.matrix import Matrix
 from tests.emulated_gpu.device import EmulatedGpu
 from tests.engine.backends.gpu.gpu_offload import (
@@ -416,7 +417,7 @@ def test_a_pause_between_requests_does_not_make_uploads_seem_free(monkeypatch):
     """The CPU computes experts for half of each step."""
     now_s = 0.0
     monkeypatch.setattr(vram, "perf_counter", lambda: now_s)
-    measures = SimpleNamespace(decode_s=0.0, decode_bytes=0.0, send_s=0.0)
+    measures = OffloadMeasures()
     meter = vram._SpeedMeter(SimpleNamespace(measures=measures))
     for step_s in [0.02] * 50 + [600.0] + [0.02] * 5:
         now_s += step_s

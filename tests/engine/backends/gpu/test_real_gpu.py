@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
@@ -14,6 +15,8 @@ import torch
 import trio
 
 from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
+from meshmoe.engine.backends.native.offload import vram
+from meshmoe.engine.backends.native.offload.budget import MissDivision
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, differences, equal_shares, fill
@@ -156,8 +159,10 @@ def test_bits_of_published_replicas(key, gpu, tmp_path):
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])
-def test_bits_while_experts_come_and_go_in_published_layers(is_pinned, gpu, tmp_path):
+def test_bits_while_experts_come_and_go_in_published_layers(is_pinned, gpu, tmp_path, monkeypatch):
     """The long passes are first the trials of streaming, and then stream ahead of their routing."""
+    divisions = itertools.cycle([MissDivision(4, 0)] * 7 + [MissDivision(4, 32)] * 7 + [MissDivision()] * 3)
+    monkeypatch.setattr(vram, "divide_misses", lambda *_: next(divisions))
     model, pool = mapped_model(published_layers(tmp_path, "qwen3-30b", "Q4_K_M", 3), tmp_path / "packed")
     pool.ram_bytes = is_pinned * pool.used_bytes
     passes = [[20], *[[256]] * 5, *[[1]] * 100, [0, 40], *[[1, 1, 1]] * 20, [0, 0, 256], *[[1]] * 20]
@@ -167,6 +172,7 @@ def test_bits_while_experts_come_and_go_in_published_layers(is_pinned, gpu, tmp_
         assert residents.gpus[0].experts.pinned.size_bytes == pool.ram_bytes
         assert differing_passes(residents, model, pool, passes) == []
         assert residents.gpus[0].gpu.measures.arrived > 100
+        assert (residents.gpus[0].gpu.measures.link_bytes > 0) == is_pinned
 
 
 def test_bits_behind_a_long_context(gpu, tmp_path):

@@ -1,4 +1,4 @@
-"""Pins the experts' files in RAM, so that the GPU reads them without a staging copy.
+"""Pins the experts' files in RAM, so that uploads need no staging copy, and kernels can read them in place.
 
 Pinning an expert takes about as long as several uploads, so a thread does it beside the passes. Drivers and operating
 systems limit pinned memory, and the passes need some too. So after any refusal, nothing stays pinned.
@@ -11,19 +11,21 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Mapping, Sequence
-from ctypes import CFUNCTYPE, c_int, c_size_t, c_uint, c_void_p
+from ctypes import CFUNCTYPE, byref, c_int, c_size_t, c_uint, c_uint64, c_void_p
 from weakref import finalize
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.expert_pool import Expert
-from meshmoe.native.gpu import DriverTable
+from meshmoe.native.gpu import DriverTable, GpuError
 from meshmoe.native.gpu_model import GpuModel
 
 _log = logging.getLogger(__name__)
 
 _LOCK = CFUNCTYPE(c_int, c_void_p, c_size_t, c_uint)
 _WITH_HANDLE = CFUNCTYPE(c_int, c_void_p)
+_LOCKED_ADDRESS = CFUNCTYPE(c_int, c_void_p, c_void_p, c_uint)
+_FOR_KERNELS = 2
 _READ_ONLY = 8
 
 _AVAILABLE_SHARE_MIN = 1 / 16
@@ -34,10 +36,15 @@ _RESUMED_SHARE_MIN = 1.25 * _AVAILABLE_SHARE_MIN
 
 
 class _Pin:
-    """An expert whose file is pinned, until `close` or until this object is collected."""
+    """An expert whose file is pinned, until `close` or until this object is collected.
+
+    Attributes:
+        offset: What kernels must add to its addresses.
+    """
 
     def __init__(self, driver: DriverTable, weights: Expert, address: int) -> None:
         self.weights = weights
+        self.offset = 0
         # The mapping must outlive the pin. Otherwise the driver would take a later one at its address for this one.
         self.close = finalize(self, _unpin, driver, address, weights)
         self.close.atexit = False
@@ -46,6 +53,19 @@ class _Pin:
 def _unpin(driver: DriverTable, address: int, _weights: Expert) -> None:
     _WITH_HANDLE(driver.enter)(driver.context)
     _WITH_HANDLE(driver.unlock)(address)
+
+
+def _pin(driver: DriverTable, weights: Expert, address: int, size_bytes: int) -> _Pin:
+    """Pin an expert's file. Raises `GpuError`."""
+    if error := _LOCK(driver.lock)(address, size_bytes, _READ_ONLY | _FOR_KERNELS):
+        raise GpuError("the GPU's driver cannot pin the experts", error)
+    pin = _Pin(driver, weights, address)
+    there = c_uint64()
+    if error := _LOCKED_ADDRESS(driver.locked_address)(byref(there), address, 0):
+        pin.close()
+        raise GpuError("the GPU's driver cannot map the pinned experts", error)
+    pin.offset = there.value - address
+    return pin
 
 
 def _is_ram_short() -> bool:
@@ -75,11 +95,11 @@ def _pin_waiting(
         if mapped is None:
             continue
         weights.up.touch_pages()  # the driver would hold its lock during the page faults
-        if error := _LOCK(driver.lock)(*mapped, _READ_ONLY):
-            _log.info("the GPU's driver cannot pin the experts (error %d), so uploads copy them first", error)
+        try:
+            finished.append((expert, _pin(driver, weights, *mapped)))
+        except GpuError as error:
+            _log.info("%s (error %d), so uploads copy them first", error, error.code)
             refused.set()
-        else:
-            finished.append((expert, _Pin(driver, weights, mapped[0])))
 
 
 class PinnedExperts:
@@ -164,11 +184,11 @@ class PinnedExperts:
         self.keep({})
 
     def collect(self) -> None:
-        """Let uploads use the experts that the thread has pinned so far."""
+        """Let the GPU use the experts that the thread has pinned so far. Raises `GpuError`."""
         while self._finished:
             expert, pin = self._finished.popleft()
             self._pins[expert] = pin
-            self._gpu.note_pinned(self._layers[expert.layer], expert.index, pin.weights.table)
+            self._gpu.note_pinned(self._layers[expert.layer], expert.index, pin.weights.table, pin.offset)
             self.size_bytes += pin.weights.size_bytes
 
     def wait(self) -> None:

@@ -1,7 +1,7 @@
 """The experts in one GPU's memory, and those on their way there. `ExpertPolicy` says which they should be.
 
 Free VRAM is filled at once, between two passes. While a response is being decoded, experts are only queued instead, and
-the CPU computes them until they have arrived.
+count as misses until they have arrived.
 
 If the RAM holds all experts, those of a GPU that offloads stay mapped, and are pinned. Otherwise an expert's pages are
 released once the GPU has it, and are read again in the background when it is evicted.
@@ -19,7 +19,14 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert
-from meshmoe.engine.backends.native.offload.budget import STEP_S_MAX, StepSpeeds, upload_budget_bytes, upload_cost
+from meshmoe.engine.backends.native.offload.budget import (
+    STEP_S_MAX,
+    MissDivision,
+    StepSpeeds,
+    divide_misses,
+    upload_budget_bytes,
+    upload_cost,
+)
 from meshmoe.engine.backends.native.offload.pinning import PinnedExperts
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
 from meshmoe.native.gpu import Device
@@ -27,6 +34,13 @@ from meshmoe.native.gpu_model import GpuModel
 
 _KEPT_PER_STEP = 0.95
 """The weight of the earlier steps in the measured speeds."""
+
+_MISSES_KEPT_PER_STEP = 0.8
+"""The same in the number of misses, which changes at once with a new request."""
+
+_FIRST_LINK_TRIALS = 4
+_LINK_TRIAL_STEPS = 64
+"""The link is timed after each of the first steps with pinned experts, and then once in so many."""
 
 _TIMED_COPIES = 8
 """A GPU's first experts are copied one by one, which measures its bus."""
@@ -48,19 +62,32 @@ class _SpeedMeter:
 
     def __init__(self, gpu: GpuModel) -> None:
         self._gpu = gpu
-        self._last = np.array([perf_counter(), 0.0, 0.0])
-        self._recent = np.zeros(3)
+        self._last = np.array([perf_counter(), 0.0, 0.0, 0.0, 0.0, 0.0])
+        self._recent = np.zeros(len(self._last))
+        self._missed_bytes = 0.0
 
     def step(self) -> StepSpeeds:
         """Take note of a step that has just ended."""
         measures = self._gpu.measures
-        totals = np.array([perf_counter(), measures.decode_s, measures.decode_bytes])
+        cpu = measures.decode_s, measures.decode_bytes
+        totals = np.array([perf_counter(), *cpu, measures.link_bytes, measures.missed_bytes, measures.layer_rows])
         added = totals - self._last
         self._last = totals
         added[0] = min(added[0], added[1] + STEP_S_MAX)  # A pause would make the CPU seem idle for the next response.
         self._recent = _KEPT_PER_STEP * self._recent + added
-        wall_s, cpu_s, cpu_bytes = self._recent.tolist()
-        return StepSpeeds(float(added[0]), cpu_s / max(1e-9, wall_s), cpu_s / max(1.0, cpu_bytes), measures.send_s)
+        step_s, *_, missed_bytes, layer_rows = added.tolist()
+        if layer_rows:
+            self._missed_bytes += (1 - _MISSES_KEPT_PER_STEP) * (missed_bytes / layer_rows - self._missed_bytes)
+        wall_s, cpu_s, cpu_bytes, link_bytes, *_ = self._recent.tolist()
+        return StepSpeeds(
+            step_s=step_s,
+            cpu_share=cpu_s / max(1e-9, wall_s),
+            cpu_byte_s=cpu_s / max(1.0, cpu_bytes),  # This fades while the CPU gets nothing, so it is tried again.
+            upload_byte_s=measures.send_s,
+            link_byte_s=measures.link_s,
+            link_share=min(1.0, link_bytes * measures.link_s / max(1e-9, wall_s)),
+            missed_bytes=self._missed_bytes,
+        )
 
 
 class VramExperts:
@@ -71,7 +98,8 @@ class VramExperts:
         used_bytes: The sum of those sizes.
         room_bytes: The VRAM that experts may use at present.
         inside: ``[MoE layers, experts]``, whether an expert has arrived.
-        pinned: The experts that are uploaded without a staging copy.
+        pinned: The experts that the GPU can read in RAM.
+        division: How decode steps divide those that they miss.
     """
 
     def __init__(
@@ -90,6 +118,8 @@ class VramExperts:
         self.room_bytes = 0
         self.inside = np.zeros(scores().shape, np.bool_)
         self.pinned = PinnedExperts(device.driver, gpu, layers)
+        self.division = MissDivision()
+        self._pinned_steps = 0
         self._outside = self.inside.copy()
         """Whether an expert is held, and may be uploaded."""
         self._gpu = gpu
@@ -127,7 +157,7 @@ class VramExperts:
         return bool(self._queue)
 
     def offloads(self, layers: Collection[int]) -> bool:
-        """Return whether the CPU computes some experts of these layers."""
+        """Return whether some experts of these layers are only in RAM."""
         if self.has_all:
             return False
         return any(self._layers[moe] in layers for moe in np.flatnonzero(self._outside.any(1)).tolist())
@@ -185,12 +215,16 @@ class VramExperts:
         self._note_arrival(expert, weights)
 
     def follow(self, policy: ExpertPolicy) -> None:
-        """After a pass, queue the uploads that the policy wants, and then those that fill free VRAM."""
+        """After a pass, divide the misses anew, and queue the uploads that the policy wants or that fill free VRAM."""
         self._collect()
         if self.has_all:
             return
+        self._time_link()
         speeds = self._meter.step()
-        budget_bytes = upload_budget_bytes(speeds, self._queued_bytes, int(self._layer_bytes.max()))
+        expert_bytes = int(self._layer_bytes.max())
+        self.division = divide_misses(speeds, expert_bytes, self.division)
+        self._gpu.divide_misses(*self.division)
+        budget_bytes = upload_budget_bytes(speeds, self._queued_bytes, expert_bytes)
         cost = upload_cost(speeds, is_pinned=self.pinned.size_bytes > 0, overlaps=self._overlaps)
         free_bytes = max(0, self.room_bytes - self.used_bytes)
         moves = policy.moves(self.inside, self._outside, self._layer_bytes, free_bytes, budget_bytes, cost)
@@ -204,6 +238,16 @@ class VramExperts:
             if not self._upload(expert):
                 self._waiting.clear()
         self._page_in(evicted)
+
+    def _time_link(self) -> None:
+        if not self.pinned.size_bytes:
+            self._pinned_steps = 0
+            self._gpu.measures.link_s = 0.0
+            return
+        if self._pinned_steps < _FIRST_LINK_TRIALS or not self._pinned_steps % _LINK_TRIAL_STEPS:
+            self._gpu.time_link()
+            self._collect()
+        self._pinned_steps += 1
 
     def shrink(self) -> None:
         """Free VRAM until the experts take no more than their room: first unused slots, then the lowest scores."""

@@ -1,7 +1,7 @@
-/* The host's part of a layer whose experts are not all on the GPU. It reads the routing, streams some missing experts
- * through the GPU, and computes the others on the CPU, while the GPU computes its own. */
+/* The host's part of a layer whose experts are not all on the GPU. It reads the routing, and computes the missing
+ * experts that the GPU neither reads in RAM nor gets as guests, while the GPU computes its own. */
 #pragma once
-#include "gpu_host/offload/guests.h"
+#include "gpu_host/offload/misses.h"
 
 typedef struct {
     const float *outputs;
@@ -54,7 +54,8 @@ static void measure_cpu(Gpu *c, const Workspace *b, int at, const int32_t *calle
     }
     if (b->count >= MANY_ROWS) {
         least_time(&c->measures.read_s, began_s, bytes);
-    } else {
+    }
+    if (b->count <= FEW_ROWS) {
         c->measures.decode_s += now_s() - began_s;
         c->measures.decode_bytes += bytes;
     }
@@ -90,7 +91,7 @@ static int compute_on_cpu(Gpu *c, const Pass *pass, Workspace *b, int at) {
  * only those in RAM are left. Returns 0 if memory runs out. */
 int meshmoe_gpu_experts(Gpu *c, Workspace *b, int at) { return compute_on_cpu(c, held_pass(c, b), b, at); }
 
-/* Set `on_host` for the pairs whose experts are neither on the GPU nor guests. `called` has rows for the others in RAM. */
+/* Set `on_host` for the pairs that the GPU does not compute. `called` has rows for the CPU's experts. */
 static void mark_host_pairs(Gpu *c, int at, const int32_t *chosen, int pairs, const int32_t *called) {
     const Layer *l = c->model->layers + at;
     Pass *pass = c->pass;
@@ -143,6 +144,7 @@ static int compute_missing(Gpu *c, Workspace *b, LayerPairs of) {
         }
     }
     if (in_ram) {
+        in_ram -= take_readable(c, of.at, called).pairs;
         in_ram -= stream_called(c, b, of, called);
     }
     if (!in_ram && !away) {

@@ -1,7 +1,8 @@
 /* Storage of experts in GPU memory. meshmoe.engine.backends.native.offload decides which experts go there.
  *
  * A kernel finds an expert through its layer's table. The tables change only between passes, and a pass begins by
- * bringing the GPU's copy up to date. So no kernel reads a slot that an upload is writing. */
+ * bringing the GPU's copy up to date. So no kernel reads a slot that an upload is writing. The entry of an expert
+ * that is only in RAM leads there, if it is pinned: see misses.h. */
 #pragma once
 #include "gpu_host/launches.h"
 
@@ -96,15 +97,24 @@ static void send_expert(Gpu *c, const Expert *e, uint64_t to, void *stream) {
 /* -- tables -------------------------------------------------------------------------------------------------------- */
 
 static int is_on_gpu(const Gpu *c, int at, int number) { return c->experts[at][number].panels[UP] != 0; }
-/* Change the host's copy of a table. */
-static void set_entry(Gpu *c, int at, int number, GpuExpert entry) {
+static int is_readable(const Gpu *c, int at, int number) { return c->held[at].in_ram[number].is_in_ram; }
+/* Change the host's copy of an expert's entries, for GPU memory and for RAM. */
+static void set_entries(Gpu *c, int at, int number, GpuExpert there, GpuExpert in_ram) {
     const int place = at * c->table_stride + number;
-    c->held[at].there += (entry.panels[UP] != 0) - is_on_gpu(c, at, number);
-    c->experts[at][number] = entry;
+    LayerExperts *held = c->held + at;
+    held->there += (there.panels[UP] != 0) - is_on_gpu(c, at, number);
+    held->readable += in_ram.is_in_ram - is_readable(c, at, number);
+    held->reachable +=
+        (there.panels[UP] || in_ram.is_in_ram) - (is_on_gpu(c, at, number) || is_readable(c, at, number));
+    c->experts[at][number] = there;
+    held->in_ram[number] = in_ram;
     if (!c->is_stale[place]) {
         c->is_stale[place] = 1;
         c->stale[c->stale_count++] = place;
     }
+}
+static void set_entry(Gpu *c, int at, int number, GpuExpert there) {
+    set_entries(c, at, number, there, c->held[at].in_ram[number]);
 }
 /* Send the changed entries to the GPU. A kernel copies them, because a copy engine may be busy with experts. No earlier
  * call's kernel may be pending, and a copy must follow before any kernel that reads a table. */
@@ -116,8 +126,10 @@ static void send_entries(Gpu *c) {
     }
     int32_t *places = (int32_t *)(void *)(entries + count);
     for (int i = 0; i < count; i++) {
+        const int at = c->stale[i] / c->table_stride;
+        const int number = c->stale[i] % c->table_stride;
         places[i] = c->stale[i];
-        entries[i] = c->experts[places[i] / c->table_stride][places[i] % c->table_stride];
+        entries[i] = is_on_gpu(c, at, number) ? c->experts[at][number] : c->held[at].in_ram[number];
     }
     const GpuScatter scatter = {pinned_for_kernels(c, entries), pinned_for_kernels(c, places),
                                 (float *)(uintptr_t)c->all_tables, sizeof *entries / sizeof(float)};
@@ -126,7 +138,7 @@ static void send_entries(Gpu *c) {
         c->is_stale[c->stale[c->stale_count - 1]] = 0;
     }
 }
-/* Update `expected` for a layer. Each change invalidates the graphs, so a layer that has had only some of its experts
+/* Update `expected` and `expected_ram` for a layer. Each change invalidates the graphs, so a layer that has had only some of its experts
  * must have all or none for `passes` passes first. */
 static void expect_experts(Gpu *c, int at, int passes) {
     LayerExperts *held = c->held + at;
@@ -137,6 +149,10 @@ static void expect_experts(Gpu *c, int at, int passes) {
         held->expected = actual;
         c->memory++;
     }
+    const int reaches_all = held->reachable == c->model->layers[at].expert_count;
+    const int in_ram = !held->readable ? NO_EXPERTS : reaches_all ? ALL_EXPERTS : SOME_EXPERTS;
+    c->memory += in_ram != held->expected_ram;
+    held->expected_ram = in_ram;
 }
 
 /* -- slots --------------------------------------------------------------------------------------------------------- */
@@ -240,6 +256,23 @@ int64_t meshmoe_gpu_trimmable_bytes(const Gpu *c) {
     }
     return found;
 }
-/* Say that an expert's weights are pinned in RAM, or with null that they no longer are. */
-void meshmoe_gpu_note_pinned(Gpu *c, int at, int number, const Expert *expert) { c->held[at].pinned[number] = expert; }
+/* Say that an expert's weights are pinned in RAM, or with null that they no longer are. Kernels reach them at their
+ * address plus `offset`. */
+void meshmoe_gpu_note_pinned(Gpu *c, int at, int number, const Expert *expert, int64_t offset) {
+    GpuExpert entry = {0};
+    if (expert && !c->forms[at].up.outputs) {
+        c->forms[at] = *expert;
+    }
+    if (expert && like_others(c->forms + at, expert) && has_kernels(c, expert)) {
+        const Matrix *of[] = {&expert->up, &expert->gate, &expert->down};
+        for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+            entry.panels[i] = of[i]->outputs ? of[i]->panels + offset : 0;
+            entry.bias[i] = of[i]->outputs && of[i]->bias ? of[i]->bias + offset / 4 : 0;
+            entry.factor[i] = of[i]->factor;
+        }
+        entry.is_in_ram = 1;
+    }
+    c->held[at].pinned[number] = expert;
+    set_entries(c, at, number, c->experts[at][number], entry);
+}
 const OffloadMeasures *meshmoe_gpu_measures(const Gpu *c) { return &c->measures; }

@@ -3,7 +3,7 @@
  * Guests go in groups, on the upload stream, into a ring of buffers. A group's kernels wait for its upload, and an
  * upload waits for the kernels that last read its buffer.
  *
- * A short pass waits for its routing, and streams the experts that have enough rows. A long pass calls nearly all
+ * A short pass waits for its routing, and divides the experts between the link and the CPU. A long pass calls nearly all
  * experts, so it streams all without waiting. The host then runs ahead of the GPU, and the next layer's guests arrive
  * while this one is computed. */
 #pragma once
@@ -29,7 +29,7 @@ static int can_be_guest(const Gpu *c, int at, const Expert *e) {
 }
 static int may_stream(const Gpu *c, const Workspace *b, int at) {
     return b->count >= MANY_ROWS && c->forms[at].up.outputs && c->measures.send_s && c->measures.read_s &&
-           !is_refused(c, STAGED_GUESTS);
+           !is_refused(c, STAGED_GUESTS) && !ram_eighths_of(c, at);
 }
 static int is_trial(const Gpu *c, const Workspace *b) {
     return c->streamed < STREAM_TRIALS && b->count >= LONG_PASS_ROWS;
@@ -167,19 +167,49 @@ static void stream_all(Gpu *c, const Workspace *b, int at) {
     }
     feed_guests(c, b, routed_pairs(c, at, b->count), guests, count, 0);
 }
-/* Stream the experts that have so many rows that uploading is faster than computing them on the CPU. `called` has each
- * expert's row count, which is cleared for the streamed ones. Returns their number of (row, expert) pairs. */
-static int stream_called(Gpu *c, const Workspace *b, LayerPairs of, int32_t *called) {
-    const int at = of.at;
+/* List the guests with which a layer ends soonest, and return their number. `called` has each expert's row count.
+ *
+ * The CPU stages an expert that is not pinned, so that must be faster than computing it. A pinned one crosses the link
+ * while the CPU computes others, so the link takes those with the most rows until both would end together. */
+static int choose_guests(const Gpu *c, int at, const int32_t *called, int takes_all, int32_t *guests) {
     const Layer *l = c->model->layers + at;
-    const int trial = is_trial(c, b);
-    int32_t guests[EXPERTS_MAX];
+    const OffloadMeasures *speeds = &c->measures;
+    int32_t pinned[EXPERTS_MAX]; /* by descending rows */
+    int pinned_count = 0;
     int count = 0;
-    for (int e = 0; e < l->expert_count && may_stream(c, b, at); e++) {
-        if (called[e] && (trial || is_faster_as_guest(c, called[e])) && can_be_guest(c, at, l->experts[e])) {
+    double cpu_s = 0; /* per byte of one expert */
+    for (int e = 0; e < l->expert_count; e++) {
+        if (!called[e]) {
+            continue;
+        }
+        const int may = can_be_guest(c, at, l->experts[e]);
+        const int is_pinned = c->held[at].pinned[e] == l->experts[e];
+        if (may && (takes_all || (!is_pinned && is_faster_as_guest(c, called[e])))) {
             guests[count++] = e;
+            continue;
+        }
+        cpu_s += speeds->read_s * work_for(called[e]);
+        if (may && is_pinned) {
+            int place = pinned_count++;
+            for (; place && called[pinned[place - 1]] < called[e]; place--) {
+                pinned[place] = pinned[place - 1];
+            }
+            pinned[place] = e;
         }
     }
+    const double send_s = speeds->link_s && speeds->link_s < speeds->send_s ? speeds->link_s : speeds->send_s;
+    for (int i = 0; i < pinned_count && (count + 1) * send_s < cpu_s; i++) {
+        guests[count++] = pinned[i];
+        cpu_s -= speeds->read_s * work_for(called[pinned[i]]);
+    }
+    return count;
+}
+/* Stream the experts of choose_guests(), and clear their rows in `called`. Returns their number of (row, expert) pairs. */
+static int stream_called(Gpu *c, const Workspace *b, LayerPairs of, int32_t *called) {
+    const int at = of.at;
+    const int trial = is_trial(c, b);
+    int32_t guests[EXPERTS_MAX];
+    const int count = may_stream(c, b, at) ? choose_guests(c, at, called, trial, guests) : 0;
     if (!count || !prepare_guests(c, b)) {
         return 0;
     }

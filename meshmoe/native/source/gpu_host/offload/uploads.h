@@ -199,6 +199,22 @@ static void pump_uploads(Gpu *c) {
         send_upload(c, u);
     }
 }
+/* Wait for a pass. One without round trips to the host has not moved the uploads on, so that happens meanwhile. */
+static void wait_for_pass(Gpu *c) {
+    enum { POLL_NS_MAX = 20000000 };
+    const Uploads *u = c->uploads;
+    pump_uploads(c);
+    if (u && u->sent < u->queued && c->driver.query && c->pass->ram_eighths == EIGHTHS) {
+        const int64_t until_ns = now_ns() + POLL_NS_MAX;
+        TRY(c->driver.record(c->driver.event, c->driver.stream));
+        while (u->sent < u->queued && !c->error && now_ns() < until_ns &&
+               c->driver.query(c->driver.event) == DRIVER_NOT_READY) {
+            pump_uploads(c);
+        }
+    }
+    TRY(c->driver.wait(c->driver.stream));
+    c->is_unsettled = 0;
+}
 /* Enter the experts that have been copied in the host's tables. */
 static void enter_arrivals(Gpu *c) {
     for (; c->uploads && c->measures.arrived < c->uploads->copied; c->measures.arrived++) {
