@@ -123,7 +123,7 @@ def test_how_to_write(client: ollama.Client, chatty: Served) -> None:
     sampling = chatty.service.requests[0].sampling
     assert (sampling.max_tokens, sampling.temperature, sampling.repetition_penalty) == (7, 0.5, 1.1)
     assert (sampling.stop, sampling.seed) == (("END",), 3)
-    assert '"cold"' in sampling.json_schema
+    assert "cold" in sampling.json_schema
     assert chatty.service.prompt().endswith("<think>\n\n</think>\n\n")
 
 

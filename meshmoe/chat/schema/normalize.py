@@ -197,7 +197,7 @@ class _Linker:
 
     def _loosened(self, terms: Terms) -> Terms:
         """Drop schemas from a required member until some value fits, so that one slip does not void the object."""
-        while not self._combiner.cases(terms):
+        while all(_is_void(case) for case in self._combiner.cases(terms)):
             terms = tuple(term for term in terms if term is not FALSE) if FALSE in terms else terms[:-1]
         return terms
 
@@ -277,13 +277,25 @@ def _scalar(form: Number | Text, place: str, flaws: list[Flaw]) -> Number | Text
     try:
         if isinstance(form, Text):
             return None if form.languages and is_empty(form.language) else form
-        is_plain = form.step in (None, 1) and not form.avoided_steps
-        return None if not is_plain and is_empty(terminal_of(form)) else form
+        return None if _may_lack_spellings(form) and is_empty(terminal_of(form)) else form
     except LanguageError as error:
         flaws.append(Flaw("pattern" if isinstance(form, Text) else "multipleOf", place, str(error)))
         if isinstance(form, Text):
             return Text(form.least, form.most)
         return Number(form.low, form.high, Fraction(1) if form.is_integer else None)
+
+
+def _is_void(case: Case) -> bool:
+    return isinstance(case.form, Number | Text) and _scalar(case.form, "#", []) is None
+
+
+def _may_lack_spellings(form: Number) -> bool:
+    """Return whether the limits on digits may leave none of some numbers. Ordinary ranges have an ordinary integer."""
+    if form.step not in (None, 1) or form.avoided_steps:
+        return True
+    bounds = [bound.value for bound in (form.low, form.high) if bound]
+    nearby = [int(value) + offset for value in bounds if abs(value) < 2**64 for offset in (-1, 0, 1)]
+    return not any(Fraction(number) in form for number in [0, *nearby])
 
 
 def _children(shape: Shape) -> list[Schema]:

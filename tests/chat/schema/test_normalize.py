@@ -69,6 +69,7 @@ def test_the_grammar_and_the_check_agree(schema, valid, invalid):
         ({**INTEGER, "multipleOf": 0.123456789}, "multipleOf at #/properties/a~1b has too many digits"),
         ({"oneOf": [TEXT, {**TEXT, "title": "again"}]}, "oneOf at #/properties/a~1b has alternatives that cannot"),
         ({"dependentRequired": {f"k{at}": [f"n{at}"] for at in range(10)}}, "dependentRequired at #/properties/a~1b"),
+        ({"type": "number", "minimum": 1e308}, "the schema at #/properties/a~1b allows no value"),
         ({"maxLength": "5"}, "maxLength at #/properties/a~1b has a value of the wrong type"),
         ({**INTEGER, "minimum": 2, "maximum": 1}, "the schema at #/properties/a~1b allows no value"),
     ],
