@@ -13,7 +13,7 @@ DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --m
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
 
-demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compare every token with a single node's
+demo: .venv/runtime  ## Run three nodes that adapt to their requests, kill one, and compare every token with a single node's
 	@$(BIN)/meshmoe demo
 
 test: .venv/dev  ## Run the default test suite on all cores

@@ -22,7 +22,7 @@ from meshmoe.planning.topology import parse_duration
 @click.command()
 @option(
     "--topology",
-    default="three-rooms",
+    default="three-cities",
     metavar="FILE",
     help="The nodes and links: a topology file, or a name such as three-rooms.",
 )
@@ -32,14 +32,14 @@ from meshmoe.planning.topology import parse_duration
     metavar="NAME|DIR",
     help="Use this model instead of the bundled one. A Hugging Face model is downloaded if needed.",
 )
-@option("--max-tokens", type=click.IntRange(1), default=64, metavar="N", help="Tokens per request.")
+@option("--max-tokens", type=click.IntRange(1), default=128, metavar="N", help="Tokens per request.")
 @click.option("--prompt", metavar="TEXT", help="Send this prompt to every node, instead of one from its domain.")
 def demo(model: Path | str | None, **options: Any) -> None:
     """Run a whole mesh on this machine and verify its output.
 
-    Starts each node of a topology file as a process, connects the nodes over emulated links, sends each one a prompt,
-    and shows which node holds which experts. It then keeps the nodes busy until placement has settled, repeats the
-    prompts, and compares every token with the output of a single node.
+    Starts each node of a topology file as a process, connects the nodes over emulated links, and sends each one a
+    prompt from its domain. It keeps the nodes busy while the experts move to where they are used, and repeats the
+    prompts. Then it kills a node during a response. Every token is compared with the output of a single node.
     """
     from meshmoe.lab.demo import run_demo
 
