@@ -100,6 +100,12 @@ def test_a_node_is_slowed_one_joins_and_one_crashes(tmp_path):
 
 
 @pytest.mark.soak
+def test_other_programs_disturb_a_mesh_and_end_with_the_row(tmp_path):
+    figures = figures_of(tmp_path, "--nodes", 2, "--row", "noisy", "--seconds", 3)
+    assert {"a round during the noise", "new plans, groups and moved requests"} < set(figures)
+
+
+@pytest.mark.soak
 def test_replayed_drafts_give_the_same_tokens(tmp_path):
     figures = figures_of(tmp_path, "--row", "text", "--replay", 0.08, "--compare", "--drafts 2", "--alternate")
     assert list(figures["decode of code"]) == list(figures["decode of prose"]) == [ONE, "meshmoe --drafts 2, 1 node"]

@@ -45,7 +45,19 @@ from meshmoe.lab.bench.servers.timing import measure, results_table
 from meshmoe.lab.emulation.smaller_gpu import command_prefix
 
 _USUAL_ROWS = ("prefill", "decode", "burst", "restart")
-_FURTHER_ROWS = ("concurrent", "pause", "text", "image", "embed", "memory", "reload", "slowed", "join", "crash")
+_FURTHER_ROWS = (
+    "concurrent",
+    "pause",
+    "text",
+    "image",
+    "embed",
+    "memory",
+    "reload",
+    "noisy",
+    "slowed",
+    "join",
+    "crash",
+)
 _START_ROWS = ("restart", "reload", "first use", "pull")
 _LINKS = ("loopback", "gbe", "lan", "edge", "wifi", "wan")
 _NODE = click.IntRange(1, 16)
@@ -130,6 +142,7 @@ def http(model: Path, **options: Any) -> None:
       embed       96 texts of 60 words in one request, for an embedding model
       memory      the fullest machine's RAM, and the context
       reload      the first token after a running node has unloaded the model
+      noisy       rounds of requests, while other programs use a node's cores now and then for --seconds
       slowed      prefill and decode, --seconds after the last node has dropped to a fifth of a core
       join        decode while one more node joins
       crash       the pause in a response when the last node is killed

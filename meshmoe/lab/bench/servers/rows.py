@@ -15,6 +15,7 @@ from meshmoe.lab.bench.openai_stream import StreamedAnswer, ask
 from meshmoe.lab.bench.servers import encoders
 from meshmoe.lab.bench.servers.client import Client, longest_pause_s
 from meshmoe.lab.bench.servers.mesh_server import MeshServer
+from meshmoe.lab.bench.servers.noise import measure_noise
 
 if TYPE_CHECKING:
     from meshmoe.lab.bench.servers.texts import Texts
@@ -87,6 +88,7 @@ class Rows:
             Row("reload", self._workload.restarts, self._reload),
             Row("first use", self._workload.restarts, self._first_use),
             Row("pull", self._workload.restarts, self._pull),
+            Row("noisy", 1, self._noisy),
             Row("slowed", 1, self._slowed),
             Row("join", 1, self._join),
             Row("crash", 1, self._crash),
@@ -223,6 +225,9 @@ class Rows:
         await client.server.stop()
         await client.server.forget_model()
         await trio.sleep(self._workload.rest_s)
+
+    async def _noisy(self, client: Client) -> Readings:
+        return await measure_noise(client, self._workload.warm_up_s)
 
     async def _slowed(self, client: Client) -> Readings:
         """A single machine is not slowed, so that it shows what a mesh should not fall below."""
