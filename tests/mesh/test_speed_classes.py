@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.mesh.speed_classes import CLASS_FACTOR, Slowdown, SteadyLink, rtt_class, speed_class
+from tests.mesh.noise import noisy_factors
 
 
 def changes(slower, seconds, *, is_in_use=lambda _: True):
@@ -19,15 +20,6 @@ def changes(slower, seconds, *, is_in_use=lambda _: True):
             slowdown.add(slower(now), now)
         factors.append((now, slowdown.factor))
     return [next(same) for _, same in groupby(factors, key=lambda one: one[1])]
-
-
-def noise(seed, seconds):
-    """Return a factor for each second: times vary by half, and other programs run for up to 30 s at a time."""
-    rng = Random(seed)
-    factors = []
-    while len(factors) < seconds:
-        factors += [1.0] * rng.randint(3, 15) + [rng.uniform(2, 30)] * rng.randint(1, 30)
-    return [factor * rng.uniform(0.5, 1.5) for factor in factors]
 
 
 @given(st.floats(1e-9, 1e15))
@@ -45,7 +37,7 @@ def test_the_round_trips_of_a_wired_lan_are_one_class():
 @pytest.mark.parametrize("seed", range(3))
 def test_spells_of_other_work_change_no_class(seed):
     day_s = 24 * 3600
-    factors = noise(seed, day_s)
+    factors = noisy_factors(seed, day_s)
     assert changes(factors.__getitem__, day_s) == [(0, 1.0)]
     link = SteadyLink()
     links = [link.update(5e-3 * factor, 1e8 / factor, now) for now, factor in enumerate(factors[: 3 * 3600])]

@@ -205,7 +205,7 @@ class MeshObserver:
         self._was_complete = is_complete
         self._routed_links = {name: link_class(self.link(name) or UNKNOWN) for name in peers}
         published = [(view.info, view.load and view.load.longest_route) for view in self._view.nodes.values()]
-        inputs = self.holders_version(), is_complete, self._routed_links, self.groups(), published
+        inputs = self.holders_version(), is_complete, self._routed_links, self.groups(), published, self.is_moving
         return self._routes.renew(inputs, self.clock(), ROUTE_REFRESH_S if computes else math.inf)
 
     def postpones_group(self, *, computes: bool, is_resting: bool) -> bool:

@@ -163,24 +163,30 @@ class Router:
         self.gpu_shares: tuple[float, ...] = ()
         self.overflow: list[tuple[NodeId, ...]] = []
 
-    def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping]) -> Routes:
-        """Choose the routes among the nodes of ``mesh``, given their resident experts and the groups at work."""
+    def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping], *, anew: bool = False) -> Routes:
+        """Choose the routes among the nodes of ``mesh``, given their resident experts and the groups at work.
+
+        With ``anew``, the present route of the decode steps has no privilege, so that the result does not depend on the
+        order in which experts have arrived.
+        """
         home = mesh.nodes.index(self._node)
         held = _with_lacking_layers(mesh, held, home)
         costs = self._layer_costs(mesh, held, published)
         layer_s = self._all_layers(costs.choices.layer_s[home], mesh.trunk_s)
-        route = self._choose(mesh, costs, mesh.hop_s, layer_s, self.routes.decode)
+        route = self._choose(mesh, costs, mesh.hop_s, layer_s, () if anew else self.routes.decode)
         # Routes are compared for a long prompt, however short the recent ones were.
         tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
         usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
-        route = self._balanced(mesh, usual, route)
+        # Another sample of the same demand must not move the cut, because cached prefixes are on the present one.
+        stays = not anew and self.routes.decode == tuple(mesh.nodes[node] for node in route)
+        route = route if stays else self._balanced(mesh, usual, route)
         alone = self._without_own_group(mesh, costs, route, tokens)
         self.fallback = () if alone is None else self._fallback(mesh, alone)
         ungrouped = alone if self._holds_own_group(mesh, costs, route) else None
         prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
         self.prefill_bypasses_group = prefill is not None
         prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
-        if prefill is not None and not self.prefill_bypasses_group:
+        if prefill is not None and not self.prefill_bypasses_group and not stays:
             shared = self._places(mesh, prefill.nodes)
             # A prompt of medium length could not repay a change of routes, and would leave a node idle:
             # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from statistics import median
 from time import perf_counter
@@ -58,6 +59,8 @@ class PipelineRoutes:
         self._overhead_s = _BESIDES_S
         self._measured_since_s = -math.inf
         """Earlier steps ran with other routes."""
+        self._settled_facts: object = None
+        """The nodes, speeds, experts and groups of the last update during which no weights moved."""
         self._own_overflow = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
 
@@ -87,7 +90,11 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
-        routes = await self.budget.run(self.router.update, mesh, held, groups)
+        facts = mesh.nodes, mesh.trunk_s.tolist(), held.tobytes(), [group.members for group in groups]
+        is_new = facts != self._settled_facts and not self._placement.is_moving
+        if is_new:
+            self._settled_facts = facts
+        routes = await self.budget.run(partial(self.router.update, anew=is_new), mesh, held, groups)
         self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         self._measure_overhead(routes)
 

@@ -46,4 +46,4 @@ def test_a_cut_does_not_depend_on_the_order_in_which_experts_have_arrived():
         partly = held.copy()
         partly[1, :first] = False
         router.update(mesh, partly, [])
-    assert router.update(mesh, held, []).decode == Router("a", range(LAYERS)).update(mesh, held, []).decode
+    assert router.update(mesh, held, [], anew=True).decode == Router("a", range(LAYERS)).update(mesh, held, []).decode

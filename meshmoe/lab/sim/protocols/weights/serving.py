@@ -12,6 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from statistics import median
 
 import numpy as np
 from msgspec.structs import replace
@@ -42,7 +43,8 @@ _DISTURBANCE = 3.0
 """How many times as long everything measures while weights move."""
 
 _MOMENTS = 3
-"""A node takes the best of so many measurements of its speed."""
+_TOKENS = 5
+"""A node measures its speed at so many moments, each the median of so many tokens, and takes the best."""
 
 _SAMPLE_S = 60.0
 """The interval at which a node gets a new routing sample."""
@@ -292,7 +294,8 @@ class ServingNode(WeightsNode):
             self._speed = self._error * world.rng.uniform(0.8, 1.0)  # It is loading its first experts meanwhile.
         slower = world.truth.slower(self.name)
         if self._speed and not self._is_measured and not self.is_moving:
-            self._speed = max(self._speed, self._error / slower / min(world.jitter() for _ in range(_MOMENTS)))
+            moments = (median(world.jitter() for _ in range(_TOKENS)) for _ in range(_MOMENTS))
+            self._speed = max(self._speed, self._error / slower / min(moments))
             if slower == 1:
                 self._is_measured = True
                 world.speeds[self.name] = self._speed
