@@ -147,8 +147,19 @@ class RouteTimes:
 
     def single_tokens_s(self, since_s: float) -> list[float]:
         """Return the durations of the decode steps of one row that began after some time. Safe on any thread."""
+        return [step.ended_s - step.began_s for step in self._single_steps(since_s)]
+
+    def idle_s(self, since_s: float) -> list[float]:
+        """Return for how long no node computed, in each step of `single_tokens_s` that used a pipeline."""
+        return [
+            step.ended_s - step.began_s - step.computed_s - sum(step.peers_s.values())
+            for step in self._single_steps(since_s)
+            if step.peers_s
+        ]
+
+    def _single_steps(self, since_s: float) -> list[StepTime]:
         steps = (step for step in self._decode_steps() if step.began_s >= since_s and not step.bypasses_group)
-        return [step.ended_s - step.began_s for step in steps if step.rows == 1]
+        return [step for step in steps if step.rows == 1]
 
     def _decode_steps(self) -> list[StepTime]:
         return [step for step in self._small.copy() if step.position is None]

@@ -81,12 +81,14 @@ class Routes(NamedTuple):
         prefill: The route for long prompts, if that differs.
         token_s: The predicted time of a decode step without queues and overheads.
         paging: The nodes that read experts from their disks in decode steps.
+        calls_experts: Whether decode steps make remote expert calls.
     """
 
     decode: tuple[NodeId, ...] = ()
     prefill: PrefillChoice | None = None
     token_s: float = 0.0
     paging: frozenset[NodeId] = frozenset()
+    calls_experts: bool = False
 
 
 class ChunkChoice(NamedTuple):
@@ -207,6 +209,7 @@ class Router:
             prefill=prefill,
             token_s=self._token_s(mesh, usual, route),
             paging=frozenset(mesh.nodes[node] for node in np.flatnonzero(waits_s)),
+            calls_experts=bool(costs.choices.asks[home, at, layers].any()),
         )
         return self.routes
 

@@ -21,6 +21,7 @@ from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.gossip.values import ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
+from meshmoe.mesh.placement.hop_times import HopTimes
 from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
 from meshmoe.mesh.placement.router import Router, Routes
 from meshmoe.routes.balance import RouteLoad, RouteOffer, RouteSpeed
@@ -56,6 +57,7 @@ class PipelineRoutes:
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
         self.budget = PassBudget(engine.is_computing)
+        self._hops = HopTimes(self._peers.node)
         self._overhead_s = _BESIDES_S
         self._measured_since_s = -math.inf
         """Earlier steps ran with other routes."""
@@ -90,6 +92,7 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
+        mesh = self._with_measured_hops(mesh, observer.clock())
         facts = mesh.nodes, mesh.trunk_s.tolist(), held.tobytes(), [group.members for group in groups]
         is_new = facts != self._settled_facts and not self._placement.is_moving
         if is_new:
@@ -97,6 +100,15 @@ class PipelineRoutes:
         routes = await self.budget.run(partial(self.router.update, anew=is_new), mesh, held, groups)
         self._apply(self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         self._measure_overhead(routes)
+
+    def _with_measured_hops(self, mesh: MeshCosts, now: float) -> MeshCosts:
+        """Correct the costs with the latest steps on the usual route. Their waits for experts would count as hops."""
+        routes = self.router.routes
+        times = self._backend.times.get(self._backend.routes.usual)
+        idle_s = [] if times is None else times.idle_s(self._measured_since_s)
+        if len(idle_s) >= STEPS_MIN and not routes.calls_experts and not self._placement.is_moving:
+            self._hops.add(mesh, routes.decode, min(idle_s), now)
+        return self._hops.corrected(mesh, now)
 
     def _apply(self, table: RouteTable) -> None:
         if table.usual != self._backend.routes.usual:

@@ -72,19 +72,21 @@ def mesh_of(
     rtt_s, byte_s = _links(graph, 2 * model.row_bytes)
     read_s = each("read_s")
     disk_s = each("disk_s")
-    memory_bytes = _stretched_memory(model, machines)
+    has_gpu = each("has_gpu") > 0
+    gpu_bytes = (has_gpu * each("gpu_bytes")).astype(np.int64)
+    # A node that maps its experts from disk never reads those again that its GPU holds, so they need no RAM.
+    memory_bytes = np.maximum(_stretched_memory(model, machines), np.isfinite(disk_s) * gpu_bytes)
     capacity_bytes = capacities(model, memory_bytes, np.isfinite(disk_s), read_s + disk_s)
     sample = uniform_calls(model) if calls is None or not len(calls) else calls[-CALLS_MAX:].astype(np.int16)
     if model.is_dense:
         sample = uniform_calls(model)[:_DENSE_CALLS]
-    has_gpu = each("has_gpu") > 0
     fast_s = np.minimum(read_s, each("gpu_s"))
     row_s = np.where(has_gpu, each("gpu_s"), read_s) * each("row_share")
     size_bytes = model.mean_expert_bytes
     compact = 1 + (COMPACT_SLOWER - 1) * _compact_parts(machines, memory_bytes)
     gpus = GpuCosts(
         present=has_gpu,
-        memory_bytes=(has_gpu * each("gpu_bytes")).astype(np.int64),
+        memory_bytes=gpu_bytes,
         expert_s=size_bytes * fast_s * compact,
         cpu_expert_s=size_bytes * read_s * compact,
         cpu_row_s=size_bytes * np.where(has_gpu, read_s * each("cpu_row_share"), row_s),

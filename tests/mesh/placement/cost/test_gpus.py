@@ -126,3 +126,12 @@ def test_the_routes_and_the_gpus_own_policy_leave_each_other_alone():
             assert not gpu.inside[~is_here].any()
     assert len(plans) == len(routers)
     assert all(one.miss_percent != 100 for one in misses)
+
+
+@pytest.mark.parametrize("disk_bytes_per_s", [0.1e9, 3e9])
+def test_a_gpu_that_holds_every_expert_needs_no_peer_for_its_lack_of_ram(disk_bytes_per_s):
+    one = pc(1.0, 0.55, disk_s=1 / disk_bytes_per_s)
+    mesh = mesh_with(one, one)
+    assert mesh.capacity_bytes.tolist() == [MODEL.total_bytes] * 2
+    routes = Router("a", WHOLE).update(mesh, holding(WHOLE, WHOLE), [])
+    assert (set(routes.decode), routes.paging) == ({"a"}, set())
