@@ -117,7 +117,7 @@ class MessageReader:
         """The event that has opened the current tool call region."""
         self._partial: PartialCall | None = None
         self._schemas = _schemas_of([tool["function"] for tool in tools], schemas or {})
-        self._tools = [_typed(name, schema) for name, schema in self._schemas.items()]
+        self._tools: list[Any] = [_typed(name, schema) for name, schema in self._schemas.items()]
         self._parser = RegionParser(template, opening, tools=self._tools) if template else None
         self._answer_template = _answer_template(self._form) if self._form and not going_on else None
         """The template to switch to once the answer has begun. None if there is none, or after the switch."""
