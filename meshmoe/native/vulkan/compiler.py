@@ -82,7 +82,8 @@ def _shapes_macro(shapes: Iterable[Sequence[int]]) -> str:
 def _common_sources() -> Iterator[str]:
     """Yield the sources that published models need."""
     yield PROBE_SOURCE
-    yield from (source_of(None, parts=[part]) for part in ("LAYER", "FLOAT_ATTENTION", "STREAMS", "RELATIVE", "DRAFT"))
+    for part in ("LAYER", "FLOAT_ATTENTION", "STREAMS", "RELATIVE", "DRAFT", "SAMPLING"):
+        yield source_of(None, parts=[part])
     yield from map(source_of, Kind)
     for kinds in ((Kind.Q4_K, Kind.Q6_K), (Kind.Q5_K, Kind.Q6_K)):
         yield mixed_source(kinds)

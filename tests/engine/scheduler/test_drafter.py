@@ -49,7 +49,7 @@ def clock(monkeypatch):
 
 
 def drafter_of(model=None, mtp=None, lengths=None):
-    backend = SimpleNamespace(draft_model=model, mtp=mtp, draft_lengths=lengths or DraftLengths())
+    backend = SimpleNamespace(draft_model=model, mtp=mtp, draft_lengths=lengths or DraftLengths(), remote_layers=None)
     return Drafter(backend, AUTO, Sampler(SamplingParams(temperature=0.0), ()))
 
 
