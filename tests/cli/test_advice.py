@@ -40,7 +40,7 @@ _MAY_ADVISE = rb'[^`]`meshmoe |cli\.advice|[ "\']meshmoe [a-z{]'
 ONLY_WITHOUT_A_NODE = {"cli/chat/models.py", "cli/doctor.py", "client/answer.py", "core/process/starting.py"}
 """The files whose messages may have a plain ``meshmoe join``, because they report that no node runs."""
 
-FOR_OTHER_MACHINES = {"cli/node.py", "node/summary.py"}
+FOR_OTHER_MACHINES = {"cli/node.py", "cli/progress.py", "node/summary.py"}
 """The files that write the command with which another machine joins."""
 
 

@@ -17,6 +17,7 @@ import meshmoe.api.http.server
 import meshmoe.node.node
 from meshmoe.cli import serve
 from meshmoe.cli.logs import Log
+from meshmoe.cli.starting.next_start import NextStart
 from meshmoe.status.schema import LeaveProgress
 
 
@@ -68,7 +69,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
         links_file=None,
         device="cpu",
     )
-    trio.run(serve._live_announced, settings, None, Log("json", verbose=False, node="a"))
+    trio.run(serve._live_announced, settings, None, Log("json", verbose=False, node="a"), True, print, NextStart())
     ((enabled, lasting, looked_through),) = seen
     assert enabled
     assert lasting > 10 * looked_through
