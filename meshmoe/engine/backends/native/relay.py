@@ -41,6 +41,9 @@ RELAY_ROWS_MAX = 64
 NODES_MAX = 64
 """The most rows in a relayed step, and the most nodes in its pipeline."""
 
+_NEEDLESS_REPORTS_MAX = 32
+"""The expert calls of a step may reach only layers that a GPU holds whole, so reports end only after so many."""
+
 _SEQUENCES = 128
 _MAGIC = 0x31594C52
 _DONE = 1
@@ -161,6 +164,8 @@ class Relay:
         self._free = list(range(_SEQUENCES))
         self._engine: NativeBackend | None = None
         self._bell = Wakeup()
+        self._needless_reports = 0
+        self._reported_pairs = 0
         self._traffic = defaultdict[NodeId, "ctypes.Array[c_int64]"](c_int64 * 2)
         self.reached: frozenset[NodeId] = frozenset()
         self.row_bytes = 0
@@ -270,6 +275,7 @@ class Relay:
         self._table.chosen = self._chosen.ctypes.data
         self._called = self._chosen.copy()
         self._table.called = self._called.ctypes.data
+        self._table.reports_steps = engine.gpu is not None  # The first report tells whether more are needed.
         self.reset_sequences()
 
     def serve(self, job: Job) -> None:
@@ -295,7 +301,11 @@ class Relay:
         if layers:
             self._engine.note_relayed(chosen[layers[0] : layers[-1] + 1], layers[0])
             chosen[:] = -1
-        self._table.reports_steps = self._engine.residents.follows_steps
+        follows = self._engine.residents.follows_steps
+        self._needless_reports = 0 if follows else self._needless_reports + 1
+        has_calls = self.pairs > self._reported_pairs
+        self._reported_pairs = self.pairs
+        self._table.reports_steps = follows or (has_calls and self._needless_reports < _NEEDLESS_REPORTS_MAX)
 
     def reset_sequences(self) -> None:
         """Take back all prepared sequences and rebind to the backend, whose device or memory may have changed."""
