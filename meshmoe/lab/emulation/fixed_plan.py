@@ -44,7 +44,7 @@ class Follower(Planner):
         self.quiet = True
         self.use_version = view.use.version
 
-    def _is_outdated(self, view: PlannerView, now: float) -> bool:
+    def _is_outdated(self, view: PlannerView) -> bool:
         return not self.quiet or view.use.version != self.use_version
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:
