@@ -21,9 +21,10 @@ A plan only says where weights should be. Custody decides when they may be dropp
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache, partial
 
 import msgspec
 import networkx as nx
@@ -60,7 +61,7 @@ from meshmoe.mesh.placement.messages import (
 )
 from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import NodeSnapshot, PlannerSnapshot, RestartHold
-from meshmoe.mesh.placement.search.plan import best_plan, first_plan, shrunk, works
+from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_plan, shrunk, works
 from meshmoe.mesh.placement.searches import Searches
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
@@ -162,6 +163,8 @@ class Planner:
         """Whether the last pass was put off because weights were moving. The next need not wait for calm again."""
         self._planned_view: PlannerView | None = None
         """The view for which this node last found no better plan. None while a pass is pending."""
+        self._planned_cost_s: Callable[[], float] = float
+        """Returns the cost of the plan in that view."""
         self._replan_s = self._follow_s = np.inf
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
@@ -307,7 +310,13 @@ class Planner:
         if view.use.version != self.use_version:
             return True
         # A better plan can appear while the current one costs the same: test_only_a_changed_fact_starts_a_search.
-        return not view.has_same_facts(self._planned_view)
+        if not view.has_same_facts(self._planned_view):
+            return True
+        if not view.busy:
+            return False
+        mesh, current = self._placement(view)
+        # Only the experts in demand can have changed the price: test_a_drift_away_from_the_plan_causes_a_planning_pass.
+        return SETTINGS.is_faster(self._planned_cost_s(), cost_s(mesh, current, current))
 
     def _is_back(self, now: float) -> bool:
         """Return whether the nodes and plans are those from before a recent restart."""
@@ -520,6 +529,7 @@ class Planner:
         """Keep the present plan until something changes, and update what the status says about it."""
         self._replan_s = np.inf
         self._planned_view = view
+        self._planned_cost_s = cache(partial(cost_s, mesh, current, current))  # An idle node never needs it.
         self.quiet = True
         self.use_version = view.use.version
         self.settled = self._present()

@@ -19,6 +19,7 @@ RULES = {
     "plan-for-new-facts": Rule(
         "mesh/placement/planner.py", "not view.has_same_facts(self._planned_view)", "False", "a_changed_fact"
     ),
+    "plan-after-drift": Rule("mesh/placement/planner.py", "if not view.busy:", "if True:", "a_drift_away"),
     "plan-for-new-counts": Rule(
         "mesh/placement/planner.py", "if view.use.version != self.use_version:", "if False:", "within_a_minute"
     ),

@@ -180,15 +180,19 @@ def test_a_group_and_one_of_its_members_are_no_pipeline(share, speed, byte_s, ho
 
 
 def test_a_node_whose_kv_cache_cannot_hold_all_requests_is_left_out():
-    def wired(kv_bytes):
+    def seen(kv_bytes):
         views = []
         for name, own_bytes in {A: 900, B: 900, C: kv_bytes}.items():
             links = tuple(ExchangeLink(peer, 80_000, 8000) for peer in (A, B, C) if peer != name)
             views.append(replace(view(name), group=Grouping(links, own_bytes), load=Load(0, 0, context_bytes=200)))
-        return nx.get_edge_attributes(see(views, {}).graph, "exchange")
+        return see(views, {})
 
-    assert wired(599) == {(A, B): (80e-6, 8e-9)}
-    assert len(wired(600)) == 3
+    def wired(sight):
+        return nx.get_edge_attributes(sight.graph, "exchange")
+
+    assert wired(seen(599).pessimistic()) == {(A, B): pytest.approx((80e-6, 8e-9), rel=0.23)}
+    assert len(wired(seen(600).pessimistic())) == 3
+    assert len(wired(seen(599))) == 3, "running requests move no weights"
 
 
 @pytest.mark.slow
