@@ -9,7 +9,7 @@ models that it needs. The part ``files`` writes them all, and may run in a secon
     encoders           a screenshot and two embedding models on the GPU
     cores              four nodes of four cores against one, as a pipeline and with default flags
     shared-gpu         two nodes on one GPU against one
-    offload            Gemma 4 with 12 GB of VRAM
+    small-gpus         Gemma 4 on one GPU with 12 GB of VRAM, and on two with gigabit Ethernet between them
     starts             Gemma 4's time until the first token
 """
 
@@ -23,8 +23,8 @@ import trio
 
 from meshmoe.lab.bench.gpu.report_steps import MESHMOE, Report, Step
 
-PARTS = ("tests", "encoders", "racecheck", "cores", "shared-gpu", "offload", "starts", "files")
-_LARGE_ONLY = ("tests", "racecheck", "offload", "files")
+PARTS = ("tests", "encoders", "racecheck", "cores", "shared-gpu", "small-gpus", "starts", "files")
+_LARGE_ONLY = ("tests", "racecheck", "small-gpus", "files")
 
 STEP_S_MAX = 480.0
 
@@ -34,7 +34,12 @@ GPU_TESTS = (
 )
 RACECHECK = ("compute-sanitizer", "--error-exitcode", "1", "--tool", "racecheck")
 
-RATIOS = (("four nodes", "one node"), ("four nodes in a pipeline", "one node"), ("two GPU nodes", "one GPU node"))
+RATIOS = (
+    ("four nodes", "one node"),
+    ("four nodes in a pipeline", "one node"),
+    ("two GPU nodes", "one GPU node"),
+    ("two small GPUs", "one small GPU"),
+)
 """The steps whose speeds the summary divides by those of another."""
 
 
@@ -73,12 +78,15 @@ class Plan:
         model = yield from self._qwen()
         rows = "--cores", "1" if self.is_small else "4", "--row", "prefill", "--row", "decode", "--row", "burst"
         yield self._http("one GPU node", model, self._device, *rows)
-        yield self._http("two GPU nodes", model, f"{self._device} --capacity 55%", *rows, "--nodes", "2")
+        # Only the first node has the file, or the second would load all experts into its GPU and compute alone.
+        rows += "--nodes", "2", "--files", "1", "--ask", "2"
+        yield self._http("two GPU nodes", model, f"{self._device} --capacity 55%", *rows)
 
-    def offload(self):
+    def small_gpus(self):
         model = yield from self._gemma()
-        options = "--row", "offload", "--device", "cuda", "--vram", "11.5GiB", "--threads", "8"
-        yield Step("Gemma with 12 GB", [*MESHMOE, "bench", "kernels", model, *options])
+        rows = "--vram", "11.5GiB", "--row", "prefill", "--row", "decode", "--row", "burst"
+        yield self._http("one small GPU", model, self._device, *rows, "--cores", "8")
+        yield self._http("two small GPUs", model, self._device, *rows, "--cores", "4", "--nodes", "2", "--link", "gbe")
 
     def starts(self):
         model = yield from self._qwen() if self.is_small else self._gemma()
