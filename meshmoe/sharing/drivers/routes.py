@@ -20,8 +20,8 @@ from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.gossip.values import ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
+from meshmoe.mesh.placement.cost.hop_times import HopTimes
 from meshmoe.mesh.placement.cost.inputs import MeshCosts
-from meshmoe.mesh.placement.hop_times import HopTimes
 from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
 from meshmoe.mesh.placement.router import Router, Routes
 from meshmoe.routes.balance import RouteLoad, RouteOffer, RouteSpeed

@@ -9,16 +9,11 @@ from meshmoe.mesh.placement.cost.gpu_memory import expert_times, usual_miss_shar
 from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.router import Router
 from meshmoe.node.measure.gpu_misses import GpuMisses
-from meshmoe.planning.gpu_speeds import with_gpu
 from meshmoe.planning.responses import load_exchanges
-from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
+from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with, pc
 from tests.planning.simulated_gpu import SimulatedGpu
 
 BACK = range(4, 8)
-
-
-def pc(on_gpu, share=1.0, **changes):
-    return replace(with_gpu(machine(share), int(on_gpu * MODEL.total_bytes), 1000e9), **changes)
 
 
 def chunk_rows(*machines, tokens=32_000):

@@ -6,11 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.engine.pipeline.times import RouteTimes, StepTime
-from meshmoe.mesh.placement.hop_times import KEPT_S, HopTimes
+from meshmoe.mesh.placement.cost.hop_times import KEPT_S, HopTimes
 from meshmoe.mesh.placement.router import Router
 from meshmoe.mesh.speed_classes import CLASS_FACTOR
-from tests.mesh.placement.cost.test_gpus import pc
-from tests.mesh.placement.unequal_meshes import WHOLE, holding, mesh_with
+from tests.mesh.placement.unequal_meshes import WHOLE, holding, mesh_with, pc
 
 MESH = mesh_with(pc(0.5), pc(0.5), pc(0.5), prompt_tokens=0)
 PAIR = MESH.part([0, 1])
