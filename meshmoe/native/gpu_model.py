@@ -30,7 +30,7 @@ float32, and truncates. The self-test checks sums that need all 24 bits.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import (
     CFUNCTYPE,
@@ -64,6 +64,7 @@ from meshmoe.native.library import (
     Kind,
     MatrixTable,
     ModelTable,
+    ServedCall,
     library,
     locked_library,
 )
@@ -340,9 +341,9 @@ class GpuModel:
         if self._free.alive:
             locked_library().meshmoe_gpu_release(self.address, byref(workspace))
 
-    def serve(self, workspace: Structure, layer: int, told: Iterable[object]) -> int:
-        """Run ``meshmoe_serve`` on the GPU with ``told`` as its last arguments. Raises `GpuError`."""
-        done = int(_SERVE(("meshmoe_gpu_serve", library()))(self.address, byref(workspace), layer, *told))
+    def serve(self, workspace: Structure, layer: int, call: ServedCall) -> int:
+        """Run ``meshmoe_serve`` on the GPU. Raises `GpuError`."""
+        done = int(_SERVE(("meshmoe_gpu_serve", library()))(self.address, byref(workspace), layer, *call))
         self._check()
         return done
 

@@ -52,7 +52,7 @@ from meshmoe.engine.sampling.sampler import Prediction
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
-from meshmoe.native.library import ROW, ThreadPool, WorkspaceTable, library, locked_library
+from meshmoe.native.library import ROW, ServedCall, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
 from meshmoe.routes.stages import CPU_CHUNK_ROWS_MAX
 
@@ -317,12 +317,16 @@ class NativeBackend(Backend):
         starts = array("i", accumulate(map(len, rows), initial=0))
         from_ = array("i", chain.from_iterable(rows))
         y = torch.empty(len(from_), width + padding, dtype=torch.float32)
-        arguments = (
-            *(addresses.buffer_info()[0], starts.buffer_info()[0], len(experts), from_.buffer_info()[0]),
-            *(x.data_ptr(), y.data_ptr()),
+        call = ServedCall(
+            experts=addresses.buffer_info()[0],
+            starts=starts.buffer_info()[0],
+            expert_count=len(experts),
+            rows=from_.buffer_info()[0],
+            inputs=x.data_ptr(),
+            outputs=y.data_ptr(),
         )
         try:
-            done = self.residents.serve(self._workspace, layer, arguments)
+            done = self.residents.serve(self._workspace, layer, call)
         except GpuError as error:
             self._reduce_gpu_use(error)
             return self.serve(layer, experts, rows, hidden)

@@ -57,7 +57,7 @@ from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import Device, GpuError, GpuUse
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import identity_of
-from meshmoe.native.library import WorkspaceTable
+from meshmoe.native.library import ServedCall, WorkspaceTable
 from meshmoe.native.matrix import Matrix
 
 _log = logging.getLogger(__name__)
@@ -245,18 +245,18 @@ class GpuResidentExperts(ResidentExperts):
         """See `ResidentExperts.join`. A GPU adds the outputs in its next run, together with the following layers."""
         return super().join(workspace, layer) if self._holder(workspace) is None else layer
 
-    def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
+    def serve(self, workspace: WorkspaceTable, layer: int, call: ServedCall) -> int:
         """See `ResidentExperts.serve`."""
         self.refresh()
-        self._note_served(layer, workspace.count, told)
+        self._note_served(layer, workspace.count, call)
         one = next(one for one in self.gpus if self._at[layer] in one.layers)
         with blame(one.device):
-            return one.gpu.serve(workspace, self._at[layer], told)
+            return one.gpu.serve(workspace, self._at[layer], call)
 
-    def _note_served(self, layer: int, rows: int, told: Sequence[int]) -> None:
+    def _note_served(self, layer: int, rows: int, call: ServedCall) -> None:
         """Record a peer's call like the router's choices. Which of the rows has called an expert does not matter."""
-        asked = np.ctypeslib.as_array(cast(told[0], POINTER(c_uint64)), (told[2],))
-        starts = np.ctypeslib.as_array(cast(told[1], POINTER(c_int32)), (told[2] + 1,))
+        asked = np.ctypeslib.as_array(cast(call.experts, POINTER(c_uint64)), (call.expert_count,))
+        starts = np.ctypeslib.as_array(cast(call.starts, POINTER(c_int32)), (call.expert_count + 1,))
         matches = asked[:, None] == self.addresses[layer]
         called = np.repeat(np.where(matches.any(1), matches.argmax(1), -1), np.diff(starts))
         chosen = np.full((-(-len(called) // rows), rows), -1, np.int32)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from ctypes import addressof, byref
 
@@ -19,7 +19,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
-from meshmoe.native.library import LayerTable, ModelTable, WorkspaceTable, library, locked_library
+from meshmoe.native.library import LayerTable, ModelTable, ServedCall, WorkspaceTable, library, locked_library
 
 
 class ResidentExperts:
@@ -194,9 +194,9 @@ class ResidentExperts:
             raise MemoryError
         return int(locked_library().meshmoe_next_layer(byref(self.model), byref(workspace), layer))
 
-    def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
-        """Compute experts for a peer. `told` holds the last arguments of ``meshmoe_serve``."""
-        return int(library().meshmoe_serve(byref(self.model), byref(workspace), *told))
+    def serve(self, workspace: WorkspaceTable, layer: int, call: ServedCall) -> int:
+        """Compute experts for a peer. Returns 0 if memory runs out."""
+        return int(library().meshmoe_serve(byref(self.model), byref(workspace), *call))
 
     def called(self, chosen: NDArray[np.int32], first: int, prompt_rows: NDArray[np.bool_] | None = None) -> None:
         """Record the router's choices in a pass: see `ExpertPolicy.note`."""

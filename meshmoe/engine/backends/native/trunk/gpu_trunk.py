@@ -98,14 +98,9 @@ class GpuTrunk:
 
     def load(self, parts: range, make_room: Callable[[int], None], needed: range = range(0)) -> None:
         """Upload some parts. Others are freed if necessary, but the rest of those that are ``needed`` last."""
-
-        def order(part: int) -> tuple[bool, bool, bool, int]:
-            return part == self.head, part in needed and part >= parts.stop, part in needed, -part
-
-        if self._lacking_bytes(parts) > 0:
-            for part in sorted(self.held.difference(parts), key=order):
-                if self._lacking_bytes(parts) > 0 and not (part == self.head and self.keeps_head):
-                    self.unload(part)
+        for part in self._eviction_order(parts, needed):
+            if self._lacking_bytes(parts) > 0:
+                self.unload(part)
         for part in parts:
             if part in self.held:
                 continue
@@ -115,6 +110,15 @@ class GpuTrunk:
             self.used_bytes += self.sizes[part]
             if self._uploaded is not None:
                 self._uploaded(part)
+
+    def _eviction_order(self, parts: range, needed: range) -> list[int]:
+        """Return the held parts that may make room for ``parts``, beginning with those that are needed again last."""
+        layers = sorted(self.held.difference(parts, [self.head]), reverse=True)
+        unneeded = [part for part in layers if part not in needed]
+        computed = [part for part in layers if part in needed and part < parts.stop]
+        upcoming = [part for part in layers if part in needed and part >= parts.stop]
+        head = [] if self.keeps_head or self.head in parts else [self.head]
+        return unneeded + computed + upcoming + head
 
     def unload(self, part: int) -> None:
         """Free a part, if it is in VRAM."""
