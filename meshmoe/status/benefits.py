@@ -42,7 +42,7 @@ def _benefit(status: NodeStatus, peer: PeerStatus, only_layers: set[int], copied
         what = f"{copies}, but no speed" if copies else "no speed"
         return f"adds {what}, because {peer.standby}"
     if peer.short_bytes_without:
-        memory = f"{format_size(peer.short_bytes_without)} that the model needs"
+        memory = f"memory (the others alone would be {format_size(peer.short_bytes_without)} short)"
         return f"adds {', '.join([memory, *_speedups(status, peer)])}"
     if only_layers:  # The speeds without it are those of paging, which would end once the others had taken over.
         layers = f"layer{'s' if len(only_layers) > 1 else ''} {in_runs(sorted(only_layers))}"

@@ -34,7 +34,7 @@ def mesh(holders, **second):
         (
             HALVES,
             {"short_bytes_without": 6 << 30, "tokens_per_s_without": 10.0, "first_token_s_without": 13.0},
-            "adds 6.00 GiB that the model needs, 2.4× in decode, 1.3× in prefill",
+            "adds memory (the others alone would be 6.00 GiB short), 2.4× in decode, 1.3× in prefill",
         ),
         (
             HALVES,
@@ -76,5 +76,5 @@ def test_the_findings_have_both():
     status = mesh(HALVES, short_bytes_without=6 << 30)
     status.placement.last_move = MoveStatus(at_s=int(time.time()) - 200, text="saves much")
     found = [(finding.topic, finding.text) for finding in findings_of(status)]
-    assert ("Machines", "b adds 6.00 GiB that the model needs") in found
+    assert ("Machines", "b adds memory (the others alone would be 6.00 GiB short)") in found
     assert ("Last move", "3 min ago: saves much") in found

@@ -337,7 +337,7 @@ def test_a_healthy_mesh_of_three_takes_twelve_lines_whatever_it_does(phase, name
     stored = LocalModelStatus(name="Org/Small", node="node-1", kind="generate", size_bytes=1, modified_s=0, stamp="")
     status.local_models = [replace(stored, name=f"Org/Small-{number}", memory_bytes=1) for number in range(4)]
     for peer in status.peers:
-        peer.adds = "adds 6.00 GiB that the model needs"
+        peer.adds = "adds memory (the others alone would be 6.00 GiB short)"
         peer.switch_off = "service"
         peer.switch_off_note = "the others cannot hold the model"
         peer.dials_out_only = not peer.is_self
