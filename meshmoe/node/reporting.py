@@ -265,7 +265,9 @@ def _links(network: Network) -> list[LinkStatus]:
         for peer, link in view.nodes[name].links.items():
             pair = (min(name, peer), max(name, peer))
             if peer in view.nodes and pair not in found:
-                rate = link.rate_bytes_per_s or None
+                # The published bandwidth holds still for plans, and so is late if the link has become slower.
+                latest = network.peers.rate_bytes_per_s(peer) if name == me else None
+                rate = round(latest or link.rate_bytes_per_s) or None
                 found[pair] = LinkStatus(nodes=pair, rtt_ms=link.rtt_us / 1000, rate_bytes_per_s=rate)
             elif pair in found and found[pair].rate_bytes_per_s is None and link.rate_bytes_per_s:
                 found[pair].rate_bytes_per_s = link.rate_bytes_per_s

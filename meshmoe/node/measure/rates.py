@@ -85,7 +85,8 @@ class MeasuredRates:
             self._watch.usual_s.update(stored.trials_s)
 
     async def _store(self) -> None:
-        if self.times is None:
+        # Times from the middle of a move are far too long, and the next process might never be idle to correct them.
+        if self.times is None or (self._placement.is_moving and not self._is_final):
             return
         speeds = Speeds(
             setup=self._setup,

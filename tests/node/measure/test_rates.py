@@ -113,6 +113,11 @@ def test_a_measurement_during_loading_is_corrected_although_requests_never_pause
     assert len(busy.measured) == 2 and busy.measured[-1] < 45
 
 
+def test_a_measurement_during_loading_is_not_stored(machine):
+    machine(loaded_s=40).run(20)
+    assert machine(requests_s=math.inf).run(20).times.byte_s == 1
+
+
 def test_a_machine_that_other_programs_use_is_measured_again_once_they_have_ended(machine):
     assert machine(others_s=500).run(400).times.byte_s == 3
     again = machine(others_s=500)

@@ -10,10 +10,14 @@ from trio.testing import MockClock
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.base import Work
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.limits import EngineLimits
+from meshmoe.engine.speculative import OFF
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.speed_classes import speed_class
 from meshmoe.node.measure import speed_watch
 from meshmoe.node.measure.speed_watch import SpeedWatch
+from tests.engine.support import complete, edge, edge_pool
 
 LAYER_BYTES = 1e7
 BYTES_PER_S = 1e10
@@ -91,6 +95,20 @@ def test_a_machine_that_stays_slow_changes_its_class(monkeypatch):
 def test_fewer_experts_cause_no_slowdown(monkeypatch):
     machine = Machine(monkeypatch)
     assert machine.watch(5.0, lambda: machine.hold(1)) == 1
+
+
+def test_a_real_engine_counts_its_decode_steps_and_computes_trial_steps(monkeypatch):
+    monkeypatch.setattr(speed_watch, "_TRIAL_S", 0.001)
+
+    async def main():
+        async with open_engine(edge()[1], edge_pool(), EngineLimits(drafts=OFF)) as engine:
+            await complete(engine, (5, 6, 7), max_tokens=5, ignore_eos=True)
+            watch = SpeedWatch(engine)
+            return engine.backend.work, len(engine.backend.sizes.moe), [await watch.trial_factor() for _ in range(2)]
+
+    work, layers, (first, second) = trio.run(main)
+    assert work.layers == 4 * layers and work.took_s > 0
+    assert first is None and second > 0
 
 
 @pytest.mark.parametrize("factor", [1.0, 5.0])
