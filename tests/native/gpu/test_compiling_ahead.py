@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from meshmoe.engine import loaded_model
+from meshmoe.engine.backends.native import compiling
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
@@ -27,9 +28,9 @@ class _Gpu(RecordingGpu, CudaGpu):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_every_source_that_is_compiled_ahead_is_used(dtype, tmp_path, monkeypatch):
+def test_exactly_the_sources_that_are_used_are_compiled_ahead(dtype, tmp_path, monkeypatch):
     ahead = []
-    monkeypatch.setattr(loaded_model, "compile_ahead", lambda sources, _: ahead.extend(sources))
+    monkeypatch.setattr(compiling, "compile_ahead", lambda sources, _: ahead.extend(sources))
     gpu = _Gpu()
     model = loaded_model.load_model(
         Checkpoint.open(small_gguf(tmp_path / "m.gguf", "Q4_0", layers=2)), dtype, device=gpu
@@ -40,6 +41,6 @@ def test_every_source_that_is_compiled_ahead_is_used(dtype, tmp_path, monkeypatc
     for expert, weights in pool.weights().items():
         on_gpu.place(expert.layer, expert.index, weights.table)
     on_gpu.close()
-    assert set(ahead) <= gpu.sources
+    assert set(ahead) == gpu.sources
     assert any("QUANTIZED" in source for source in ahead)
     assert any("PREFILL_KERNELS" in source for source in ahead) == (dtype == torch.bfloat16)
