@@ -391,7 +391,8 @@ def test_a_draft_waits_for_a_node_that_is_gone(opened, service, tmp_path):
     expect(page.locator("#notice")).to_contain_text("not saved yet")
     assert not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))")
     with Served(service, tmp_path / "m.sock", served.addresses.http, owner=OwnerAccess(tmp_path)):
-        expect(page.locator("#notice")).to_be_empty()
+        expect(page.locator("#notice")).not_to_contain_text("not saved yet")
+        expect(page.locator("#notice")).to_contain_text("Sending your message has failed")
         page.reload()
         expect(page.locator("#prompt")).to_have_value("two")
         expect(page.locator(".answer")).to_have_text(["a1 b1."])
