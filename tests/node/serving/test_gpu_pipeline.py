@@ -89,7 +89,8 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             sizes = record_chunks(peer, kill_in_second_prompt)
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
             assert sum(sizes) == len(PROMPTS[0]) and ROWS_MAX < max(sizes) <= CHUNK_ROWS
-            assert home.worker.rates.gpu_prefill.row_byte_s < float("inf")
+            with trio.fail_after(120):  # The GPU is timed once it is idle.
+                await until(lambda: home.worker.rates.gpu_prefill.row_byte_s < float("inf"))
             with trio.CancelScope(shield=True):
                 assert await written(home, PROMPTS[1], GREEDY) == expected[1]
             assert of_peer.cancel_scope.cancel_called
