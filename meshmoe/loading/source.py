@@ -152,7 +152,9 @@ async def open_checkpoint(
         manifest = await trio.to_thread.run_sync(checkpoint.provisional_manifest if is_provisional else hashing)
 
     def describe() -> ModelSource:
-        encoder_digest = checkpoint.encoder_digest(cache_dir=cache_dir) or mmproj_digest(checkpoint, cache_dir)
+        encoder_digest = b""
+        if not is_provisional:  # Only a mesh compares it, and computing it reads the whole encoder.
+            encoder_digest = checkpoint.encoder_digest(cache_dir=cache_dir) or mmproj_digest(checkpoint, cache_dir)
         return ModelSource(
             checkpoint,
             manifest,

@@ -440,7 +440,7 @@ def find_mmproj(source: Checkpoint) -> Mmproj | None:
     """
     if not isinstance(source.files, GgufFiles):
         return None
-    text = _read(source.directory / "config.json")
+    text = _read(source.config_directory / "config.json")
     model = source.files.paths[0]
     path = _ollamas_projector(model) or _mmproj_path(model, text["hidden_size"])
     if path is None and not has_encoder(source.files):

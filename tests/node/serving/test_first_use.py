@@ -9,9 +9,11 @@ import torch
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
+from meshmoe.engine import loaded_model
 from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import TensorFiles
+from meshmoe.model.gguf import files
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native import packed_files
 from meshmoe.native.matrix import pack, plain_matrix
@@ -164,6 +166,21 @@ async def test_a_crash_or_a_damaged_byte_at_any_stage_changes_no_token(tmp_path,
         content[len(content) // 2] ^= 1
         file.write_bytes(content)
         assert await answer(tmp_path / "first") == expected
+
+
+@in_trio
+async def test_a_new_models_tokenizer_is_converted_after_its_trunk_is_packed(tmp_path, hashed, monkeypatch):
+    monkeypatch.setattr("meshmoe.api.http.precheck._DELAY_S", 1e6)
+    steps = []
+    convert = files._write_tokenizer
+    pack_trunk = loaded_model._native_model
+    monkeypatch.setattr(files, "_write_tokenizer", lambda *given: steps.append("tokenizer") or convert(*given))
+    monkeypatch.setattr(loaded_model, "_native_model", lambda *given: steps.append("trunk") or pack_trunk(*given))
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1)
+    async with open_test_mesh(tmp_path) as mesh:
+        _, client = await start(mesh, path)
+        tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
+    assert steps == ["trunk", "tokenizer"]
 
 
 def test_the_tokenizer_of_a_new_model_is_converted_only_when_it_is_needed(tmp_path):
