@@ -63,14 +63,15 @@ def test_a_slow_home_node_is_a_spare_route_of_its_own_requests():
     assert routes_of([machine(1.0, 5e9), machine(1.0)], holding(WHOLE, WHOLE)) == ["b" * 8, "a" * 8]
 
 
-@pytest.mark.parametrize(("peer_bytes_per_s", "home_heads"), [(10e9, set()), (6e9, set()), (4.5e9, {("b",) * 8})])
-def test_the_last_node_computes_the_output_head_unless_it_is_far_slower(peer_bytes_per_s, home_heads):
+@pytest.mark.parametrize(("peer_bytes_per_s", "is_at_home"), [(10e9, False), (6e9, False), (4.5e9, True)])
+def test_the_last_node_computes_the_output_head_unless_it_is_far_slower(peer_bytes_per_s, is_at_home):
     model = replace(MODEL, head_bytes=260_000_000, vocabulary=150_000)
     mesh = mesh_with(machine(1.0), machine(1.0, peer_bytes_per_s), model=model)
     router = Router("a", WHOLE)
     router.update(mesh, holding(WHOLE, WHOLE), [])
     assert ("b",) * 8 in router.speeds
-    assert router.home_heads == home_heads
+    assert (("b",) * 8 in router.home_heads) == is_at_home
+    assert all(nodes[-1] == "b" for nodes in router.home_heads)
 
 
 def leading(held, *, always=False):

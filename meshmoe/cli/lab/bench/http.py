@@ -154,7 +154,8 @@ def http(model: Path, **options: Any) -> None:
 
     \b
     Two gaming PCs against one, which share a large GPU here:
-      meshmoe bench http MODEL.gguf --nodes 1 --nodes 2 --link gbe --vram 11.5GiB
+      meshmoe bench http MODEL.gguf --nodes 1 --nodes 2 --link gbe \\
+        --vram 11.5GiB --row prefill --row decode --row burst
     """
     workload = _workload(options)
     mesh = _mesh_options(options, workload)
