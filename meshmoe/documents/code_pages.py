@@ -10,13 +10,15 @@ from meshmoe.core.system import system
 _WESTERN = ("windows-1252", "macintosh", "cp850", "iso-8859-15")
 
 _LANGUAGES = {
+    (*_WESTERN, "cp437"): "en",
     ("windows-1250", "iso-8859-2", "cp852", "mac-latin2"): "bs cs hr hu pl ro sk sl sq sr-latn",
-    ("windows-1251", "ibm866", "koi8-r", "x-mac-cyrillic"): "ba be bg kk ky mk mn ru sr tg tt uk",
+    ("windows-1251", "ibm866", "koi8-r", "x-mac-cyrillic"): "ba be bg kk ky mk mn ru sr tg tt",
+    ("windows-1251", "ibm866", "koi8-u", "x-mac-cyrillic"): "uk",
     ("windows-1253", "iso-8859-7", "cp737", "mac-greek"): "el",
     ("windows-1254", "cp857", "mac-turkish"): "az tr",
-    ("windows-1255",): "he",
-    ("windows-1256",): "ar fa ur",
-    ("windows-1257",): "et lt lv",
+    ("windows-1255", "cp862"): "he",
+    ("windows-1256", "cp720"): "ar fa ur",
+    ("windows-1257", "cp775", "iso-8859-13"): "et lt lv",
     ("windows-1258",): "vi",
     ("windows-874",): "th",
     ("shift_jis", "euc-jp"): "ja",
@@ -26,7 +28,7 @@ _LANGUAGES = {
 }
 """The code pages of some languages: that of Windows, and then those of Excel's other CSV formats and of Unix."""
 
-CODE_PAGES = (*_WESTERN, *(name for names in _LANGUAGES for name in names))
+CODE_PAGES = tuple(dict.fromkeys(name for names in _LANGUAGES for name in names))
 
 
 def code_pages_of(language: str) -> tuple[str, ...]:
@@ -60,6 +62,7 @@ def _implausible() -> re.Pattern[str]:
         rf"\b[{latin}]\d",  # Û40
         rf"[\u2580-\u2593]\w|\w[\u2580-\u2593]|{letter}[\u2500-\u257f]{letter}",  # 12 m▓
         f"{letter}‚|{letter}[„†‡‰‹›§¶¡¿¢£¥¬©]{letter}",  # Jos‚ and M‡laga
+        "[A-Z]÷[A-Z]{2}",  # S÷TIO
         r"¡[CF]\b",
     )
     return re.compile("|".join(spellings))

@@ -1,8 +1,9 @@
 """Decodes an attached text file.
 
-A byte order mark or a stated encoding decides, and so does valid UTF-8. Otherwise chardet chooses among the code
-pages that give a plausible text. No detector is always right, so its guess counts only if one of the user's own code
-pages gives the same text. Otherwise the user is asked.
+A byte order mark or a stated encoding decides, and so does valid UTF-8 that is no accident. Otherwise chardet chooses
+among the code pages that give a plausible text. No detector is always right, so its guess counts only if one of the
+user's own code pages gives the same text. Otherwise the user is asked, and also if the file has too few accents to rule
+out another of those.
 
 Encodings have the names that they have in browsers: https://encoding.spec.whatwg.org/#names-and-labels
 """
@@ -28,11 +29,13 @@ from meshmoe.documents.document import Document, UnreadableFileError, with_notes
 _SAMPLE_BYTES = 200_000
 """As much as chardet reads. A long ASCII start is skipped."""
 _DISTINCT_BYTES_MIN = 5
-"""With fewer kinds of bytes outside ASCII, as in ``50 µg``, a guess does not outweigh the code page of Windows."""
+"""With fewer kinds of bytes outside ASCII, as in ``50 µg``, only the code page of Windows may win over a rival."""
 _SHOWN_BYTES = 40
 _DOUBLE_BYTE = ("shift_jis", "euc-kr", "gb18030", "big5")
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _NOT_ASCII = re.compile(rb"[\x80-\xff]+")
+_NOT_STRAY = re.compile(r"[^\0-\x7f\u0530-\u07ff]|(?<![A-Za-z])[\u0530-\u07ff](?![a-z])")
+"""Matches any character outside ASCII but an Armenian, Hebrew, Arabic or similar letter within a Latin word."""
 _JIS_ESCAPE = re.compile(rb"\x1b\$[@B]")
 """Starts Japanese text in ISO-2022-JP, whose bytes are all ASCII and therefore valid UTF-8 too."""
 _EURO_SIGNS = {"gb18030": b"\x80", "big5hkscs": b"\xa3\xe1"}
@@ -71,11 +74,26 @@ def read_text(data: bytes, encoding: str = "", language: str = "") -> Document:
         raise UnknownEncodingError("may be in iso-2022-jp", "iso-2022-jp", "utf-8")
     text = _decoded(data, unicode)
     if text is not None:
+        if unicode == "utf-8":
+            _require_no_accident(data, text, language)
         document = Document(_checked(text))
         return document if has_mark or unicode == "utf-8" else _guessed(document.text, re.sub("-(?=.e$)", "", unicode))
     if b"\0" in data:
         raise _not_text(data.partition(b"\0")[0].count(b"\n") + 1)
     return _read_legacy(data, code_pages_of(language), has_mark=has_mark)
+
+
+def _require_no_accident(data: bytes, text: str, language: str) -> None:
+    """Raise `UnknownEncodingError` for a text that is valid UTF-8 only because its accented letters come in pairs."""
+    if text.isascii() or _NOT_STRAY.search(text):
+        return
+    words = _words_of(_sample_of(data))
+    for page in code_pages_of(language):
+        others = {one for one in words.decode(_codec(page), "replace") if not one.isascii()}
+        if "".join(others).isalpha() and _is_plausible(words, page):
+            raise UnknownEncodingError(
+                f"may be in {page} or in utf-8", page, "utf-8", likely=_examples(data, [page, "utf-8"])
+            )
 
 
 def _read_as(data: bytes, codec: str, name: str) -> Document:
@@ -98,21 +116,22 @@ def _read_legacy(data: bytes, own_pages: Sequence[str], *, has_mark: bool) -> Do
     text = _decoded(data, _codec(guesses[0])) if guesses else None
     if text is None:
         raise UnknownEncodingError(f"is not UTF-8 in line {_first_bad_line(data, 'utf-8')}", own, likely=likely)
-    same = next((page for page in own_pages if _decoded(data, _codec(page)) == text), None)
-    own_text = _decoded(data, _codec(own))
     words = _words_of(_sample_of(data))
-    is_own_plausible = own_text is not None and _is_plausible(words, own)
-    has_evidence = same == own or not is_own_plausible or len(set(words) - set(range(0x80))) >= _DISTINCT_BYTES_MIN
+    readings = {page: _decoded(data, _codec(page)) for page in own_pages}
+    same = next((page for page in own_pages if readings[page] == text), None)
+    rivals = [page for page in own_pages if readings[page] not in (None, text) and _is_plausible(words, page)]
+    has_evidence = same == own or not rivals or len(set(words) - set(range(0x80))) >= _DISTINCT_BYTES_MIN
     if same is not None and has_evidence and _is_plausible(words, same):
         return replace(_guessed(with_newlines(text), same), likely_encodings=likely)
-    guess = guesses[0]
-    if own_text is None or not is_own_plausible or own_text == text:
+    guess = same or guesses[0]
+    if not rivals:
         guess = guess if _is_plausible(words, guess) else next(iter(likely))
         raise UnknownEncodingError(f"is not UTF-8, and may be in {guess}", guess, likely=likely)
-    lines = enumerate(zip(text.split("\n"), own_text.split("\n"), strict=True), 1)
-    line = next(number for number, (guessed, other) in lines if guessed != other)
-    doubt = f"may be in {guess} or in {own}, which differ in line {line}"
-    raise UnknownEncodingError(doubt, guess, own, likely=likely)
+    rival = rivals[0]
+    lines = zip(with_newlines(text).split("\n"), with_newlines(readings[rival] or "").split("\n"), strict=True)
+    line = next(number for number, (guessed, other) in enumerate(lines, 1) if guessed != other)
+    doubt = f"may be in {guess} or in {rival}, which differ in line {line}"
+    raise UnknownEncodingError(doubt, guess, rival, likely=likely)
 
 
 def _guessed(text: str, encoding: str) -> Document:
@@ -200,7 +219,7 @@ def _first_bad_line(data: bytes, codec: str) -> int:
     try:
         data.decode(codec, "meshmoe.euro")
     except UnicodeDecodeError as error:
-        return error.object[: error.start].decode(codec, "replace").count("\n") + 1
+        return with_newlines(error.object[: error.start].decode(codec, "replace")).count("\n") + 1
     return 0
 
 

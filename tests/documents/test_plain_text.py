@@ -2,7 +2,9 @@
 
 import base64
 import random
+import re
 from collections import Counter
+from itertools import permutations
 
 import pytest
 from hypothesis import example, given
@@ -12,12 +14,15 @@ from meshmoe.documents.data_urls import file_bytes, text_document
 from meshmoe.documents.document import Document, UnreadableFileError
 from meshmoe.documents.plain_text import UnknownEncodingError, read_text
 
-TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff"), max_size=40)
+TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff"), max_size=40).filter(
+    lambda text: not re.fullmatch(r"[\0-\x7f\u0530-\u07ff]*", text) or text.isascii()  # see the test of accidents
+)
 
 
 @given(TEXTS, st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"]))
 @example("5 €", "utf-8")
 @example("a±b×c÷d≤e", "utf-8")
+@example("Let א be the size of N, and שלום a greeting.", "utf-8")
 @example("+/v8 # coding: cp1251 é", "utf-8")
 def test_unicode_is_never_misread_and_needs_no_note(text, encoding):
     assert read_text(text.encode(encoding)) == Document(text)
@@ -67,8 +72,6 @@ def outcome(text, encoding, language):
         document = read_text(text.replace("\n", "\r\n").encode(encoding), language=language)
     except UnknownEncodingError:
         return "asked"
-    if not (document.guessed_encoding or text.isascii()):
-        return "valid as UTF-8"
     return "right" if document.text.startswith(text) else "misread"
 
 
@@ -82,7 +85,6 @@ def test_tables_are_read_in_their_authors_locale_and_seldom_misread_in_another()
     )
     print(f"in the code page of Windows: {own}; in others: {added}")  # noqa: T201
     assert (own["misread"], own.total(), added["misread"], added.total()) == (0, 234, 0, 540)
-    assert (own["valid as UTF-8"], added["valid as UTF-8"]) == (0, 1)  # three rows in Czech, from a Mac
     assert own["right"] >= 0.95 * own.total()
     assert (own + added)["right"] >= 0.9 * (own + added).total()
     languages = {encoding: language for language, encoding, _ in CELLS}
@@ -100,6 +102,48 @@ def test_tables_are_read_in_their_authors_locale_and_seldom_misread_in_another()
 def test_excels_csv_for_mac_and_ms_dos_is_read(encoding):
     people = ["José Muñoz,Madrid", "Inés Peña,Sevilla", "Begoña Pérez,Logroño", "Andrés Gil,Toledo"]
     assert outcome("".join(f"{people[row % 4]},{row}\n" for row in range(40)), encoding, "en") == "right"
+
+
+@pytest.mark.parametrize(
+    ("language", "encoding", "values"),
+    [
+        ("en-US", "cp437", "José,Müller,¥500,25¢"),
+        ("en", "mac_roman", "it’s,a – b"),
+        ("pt-BR", "cp850", "SÍTIO,maço"),
+        ("nl", "cp850", "België,cliënt"),
+        ("de", "mac_roman", "Säle,Plätze"),
+    ],
+)
+def test_a_few_accents_do_not_decide_between_the_code_pages_of_mac_and_dos(language, encoding, values):
+    for cells in permutations(values.split(","), 2):
+        assert outcome(f"id;name;note\n1;{';'.join(cells)}\n", encoding, language) != "misread", cells
+
+
+@pytest.mark.parametrize(
+    ("language", "encoding", "line"),
+    [
+        ("lt", "cp775", "Šiauliai;sąskaita;Klaipėda"),
+        ("he", "cp862", "חיפה;חשבונית;כמות"),
+        ("ar", "cp720", "فاتورة;القاهرة;كمية"),
+        ("uk", "koi8-u", "Київ;рахунок;кількість"),
+    ],
+)
+def test_further_code_pages_of_dos_and_unix_are_read(language, encoding, line):
+    assert outcome(f"{line}\n" * 3, encoding, language) == "right"
+
+
+@pytest.mark.parametrize(("encoding", "word"), [("mac_latin2", "Dvořák"), ("cp852", "běžet"), ("cp1250", "Úžice")])
+def test_a_table_that_is_valid_utf8_by_accident_is_asked_about(encoding, word):
+    data = f"1;{word};Faktura\n".encode(encoding)
+    assert read_text(data, "utf-8").text == data.decode()
+    with pytest.raises(UnknownEncodingError) as raised:
+        read_text(data, language="cs")
+    assert f"1;{word};Faktura" in raised.value.likely.values()
+
+
+def test_a_question_counts_the_lines_of_a_mac():
+    with pytest.raises(UnknownEncodingError, match="differ in line 3"):
+        read_text("id;name\r1;Jahr\r2;Säle\r".encode("mac_roman"), language="de")
 
 
 @pytest.mark.parametrize(

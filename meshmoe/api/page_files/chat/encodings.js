@@ -4,12 +4,14 @@ import { element } from "../format.js";
 
 const ENCODINGS = {
   "utf-8": "Unicode", "windows-1252": "Western European", macintosh: "Western European for Mac", cp850: "Western European for DOS",
-  "iso-8859-15": "Western European for Unix", "windows-1250": "Central European", "mac-latin2": "Central European for Mac",
-  cp852: "Central European for DOS", "iso-8859-2": "Central European for Unix", "windows-1257": "Baltic", "windows-1251": "Cyrillic",
-  "x-mac-cyrillic": "Cyrillic for Mac", ibm866: "Cyrillic for DOS", "koi8-r": "Cyrillic for Unix", "windows-1253": "Greek",
-  "mac-greek": "Greek for Mac", cp737: "Greek for DOS", "iso-8859-7": "Greek for Unix", "windows-1254": "Turkish",
-  "mac-turkish": "Turkish for Mac", cp857: "Turkish for DOS", "windows-1255": "Hebrew", "windows-1256": "Arabic",
-  "windows-1258": "Vietnamese", "windows-874": "Thai", shift_jis: "Japanese", "euc-jp": "Japanese for Unix",
+  cp437: "American for DOS", "iso-8859-15": "Western European for Unix", "windows-1250": "Central European",
+  "mac-latin2": "Central European for Mac", cp852: "Central European for DOS", "iso-8859-2": "Central European for Unix",
+  "windows-1257": "Baltic", cp775: "Baltic for DOS", "iso-8859-13": "Baltic for Unix", "windows-1251": "Cyrillic",
+  "x-mac-cyrillic": "Cyrillic for Mac", ibm866: "Cyrillic for DOS", "koi8-r": "Cyrillic for Unix", "koi8-u": "Ukrainian for Unix",
+  "windows-1253": "Greek", "mac-greek": "Greek for Mac", cp737: "Greek for DOS", "iso-8859-7": "Greek for Unix",
+  "windows-1254": "Turkish", "mac-turkish": "Turkish for Mac", cp857: "Turkish for DOS", "windows-1255": "Hebrew",
+  cp862: "Hebrew for DOS", "windows-1256": "Arabic", cp720: "Arabic for DOS", "windows-1258": "Vietnamese",
+  "windows-874": "Thai", shift_jis: "Japanese", "euc-jp": "Japanese for Unix",
   "iso-2022-jp": "Japanese mail", "euc-kr": "Korean", gb18030: "Simplified Chinese", big5: "Traditional Chinese",
   "utf-16le": "Unicode", "utf-16be": "Unicode",
 };
