@@ -164,7 +164,7 @@ def test_the_experts_of_other_families_are_read_in_ram(family, tmp_path, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("weights", "hidden"), [("Q4_K", 256), ("Q8_0", 352)])
+@pytest.mark.parametrize(("weights", "hidden"), [("Q4_K", 256), ("MXFP4", 352)])
 def test_quantized_experts_are_read_in_ram(weights, hidden, tmp_path, monkeypatch):
     """A single row takes the kernels that find their own experts."""
     model, pool = _model(small_gguf(tmp_path, weights, hidden, layers=2), tmp_path)
