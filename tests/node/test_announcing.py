@@ -13,13 +13,14 @@ ME, PEER = NodeId("a"), NodeId("b")
 
 def news(told, *, median_ms, least_ms, rate):
     """What there is to tell of the link to `PEER`, of which ``told`` is known."""
-    peers = SimpleNamespace(node=ME, link_s=lambda _: least_ms / 1000, rate_bytes_per_s=lambda _: rate)
+    peers = SimpleNamespace(node=ME, rate_bytes_per_s=lambda _: rate)
     machine = SimpleNamespace(rtt=lambda _: SimpleNamespace(median_ms=median_ms))
     view = SimpleNamespace(nodes={ME: SimpleNamespace(links={PEER: told})})
     membership = SimpleNamespace(present=lambda: [PEER], machine=machine)
     network = SimpleNamespace(peers=peers, membership=membership, gossip=SimpleNamespace(view=view))
     network.activity = SimpleNamespace(is_idle=False)
-    return _link_news(network)
+    observer = SimpleNamespace(link=lambda _: (least_ms / 1000, rate))
+    return _link_news(network, SimpleNamespace(placement=SimpleNamespace(observer=observer)))
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,8 @@ The nodes on one core share their packed weights, because only one of them compu
 Perfetto opens that file. With the model of docs/benchmarks.md, it shows what keeps the nodes from their limit:
 
 - A pipeline fills and drains once per prompt, with 60 ms per chunk and 2.7 ms per row on each node.
-- The output head reads as many bytes as seven layers, and the peer can take only one more than half of them. With that
-  cut, the peer waits for at least 30% of a burst, and the best run reached 85%.
-- The cut follows the cores' latest speeds, which keep changing on a shared host. Prompts then run on an uneven cut.
+- The output head reads as many bytes as seven layers, and one cut serves both prompts and bursts. So in one of the two,
+  a stage waits for the other.
 - A group waits whenever either member lacks its core, which the leader did for 9% to 27% of the time.
 
 Six layers of Gemma 4 (``python -m tests.replicas.models gemma-4 DIR 6``, without its other two files) have only two

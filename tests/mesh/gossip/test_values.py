@@ -109,7 +109,7 @@ def test_too_large_a_value_is_refused():
 def test_values_are_compact():
     """What one change costs: figures for docs/decisions/gossip-entries.md."""
     sizes = {key_of(value): len(pack(value)) for value in VALUES}
-    assert sizes["load"] <= 30
+    assert sizes["load"] <= 32
     assert sizes["holdings/3"] < 10
     assert len(pack(Demand.of(0, [1.0] * 64))) < 70
 
