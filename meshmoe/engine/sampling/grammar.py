@@ -9,9 +9,9 @@ llguidance works with any Hugging Face fast tokenizer, has no dependencies, and 
 We read about outlines-core and xgrammar but did not measure them. The first compiles a schema into an automaton over
 the whole vocabulary before the first token, and the second is designed for GPU servers.
 
-Every request compiles its own matcher. llguidance's copies of one share their lexer, whose states add up to a limit and
-whose errors are permanent, so a cached matcher would let one request break the next. Grammars are compiled one at a
-time in a worker thread.
+Grammars are compiled one at a time in a worker thread, and cached. llguidance's copies of a matcher share its lexer,
+whose states add up to a limit and whose errors are permanent. An error in a copy may therefore be another request's
+fault. So the request compiles a matcher of its own and replays its tokens, and fails only if that one does.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ import json
 import math
 import re
 import weakref
-from collections.abc import Collection
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from itertools import product
 from typing import Any
 
@@ -43,6 +45,12 @@ _WAIT_S_MAX = 30.0
 
 _COMPILE_S_MAX = 10.0
 """Time limit for compiling a schema. The request then fails, but a worker thread stays busy until llguidance stops."""
+
+_GRAMMARS_MAX = 16
+"""The number of compiled grammars that are cached for later requests."""
+
+_CACHED_COMPILE_S_MAX = 1.0
+"""A grammar that takes longer to compile is not cached, because decoding waits while a failed copy is replaced."""
 
 _NUMBER_DIGITS_MAX = 64
 """After this many digits a number must end as soon as its schema allows. Otherwise a model that falls into repeating a
@@ -103,11 +111,19 @@ class Constraint:
         vocabulary: The length of a row of logits.
         eos_ids: The EOS tokens. A grammar's "any token" includes them, so they are masked until the output is valid.
         tokens: The bytes of each token, which are needed to enforce `_NUMBER_DIGITS_MAX`.
+        recompile: Returns a new matcher in its initial state. Given if ``matcher`` shares its lexer.
     """
 
     def __init__(
-        self, matcher: LLMatcher, vocabulary: int, eos_ids: Collection[int] = (), tokens: _Vocabulary | None = None
+        self,
+        matcher: LLMatcher,
+        vocabulary: int,
+        eos_ids: Collection[int] = (),
+        tokens: _Vocabulary | None = None,
+        recompile: Callable[[], LLMatcher] | None = None,
     ) -> None:
+        self._recompile = recompile
+        self._accepted: list[int] = []
         self._tokens = tokens
         self._digits = 0
         """Digits in the number that the output currently ends with."""
@@ -123,6 +139,8 @@ class Constraint:
             RequestError: The grammar's state has exceeded the limits of llguidance.
         """
         bits = self._allowed(self._matcher)
+        if self._replace_failed_copy():
+            bits = self._allowed(self._matcher)
         self._check()
         if self._tokens is not None and self._digits >= _NUMBER_DIGITS_MAX and not bits[self._tokens.letters].any():
             bits = self._ending_number(bits, self._tokens)
@@ -154,7 +172,9 @@ class Constraint:
 
     def accept(self, token_id: int) -> None:
         """Advance the grammar past a sampled token."""
+        self._accepted.append(token_id)
         self._matcher.consume_token(token_id)
+        self._replace_failed_copy()
         self._check()
         if self._tokens is not None:
             text = self._tokens.tokens[token_id]
@@ -166,19 +186,38 @@ class Constraint:
         """Whether the grammar allows no further tokens."""
         return bool(self._matcher.is_stopped())
 
+    def _replace_failed_copy(self) -> bool:
+        """If a matcher with a shared lexer has failed, continue with a new one. Returns whether that was the case."""
+        if self._recompile is None or not self._matcher.is_error():
+            return False
+        self._matcher = self._recompile()
+        self._recompile = None
+        if self._accepted:
+            self._matcher.consume_tokens(self._accepted)
+        return True
+
     def _check(self) -> None:
         if self._matcher.is_error():
             raise _refusal(_TOO_COMPLEX)
 
 
+@dataclass
+class _Cached:
+    """A matcher in its initial state, and whether one of its copies has failed. The sampler's thread sets that."""
+
+    matcher: LLMatcher
+    has_failed: bool = False
+
+
 class Grammars:
-    """Compiles grammars for one model, whose rows of logits have the length ``vocabulary``."""
+    """Compiles and caches grammars for one model, whose rows of logits have the length ``vocabulary``."""
 
     def __init__(self, tokenizer: Any, vocabulary: int, eos_ids: Collection[int]) -> None:
         self._model_tokenizer = tokenizer
         self._vocabulary = vocabulary
         self._eos_ids = eos_ids
         self._tokenizer: _Vocabulary | None = None
+        self._cached: OrderedDict[str, _Cached] = OrderedDict()
         self._lock = trio.Lock()
 
     async def constraint(self, grammar: str) -> Constraint:
@@ -188,18 +227,39 @@ class Grammars:
             RequestError: The grammar is invalid, too large or too slow to compile.
             OverloadedError: Other grammars have taken too long.
         """
+        if constraint := self._from_cache(grammar):
+            return constraint
         with trio.move_on_after(_WAIT_S_MAX) as waiting:
             async with self._lock:  # One compilation at a time, because schemas are untrusted input.
                 waiting.deadline = math.inf
-                return await self._constraint(grammar)
+                return self._from_cache(grammar) or await self._compiled(grammar)
         raise OverloadedError("this node is busy compiling the schemas of other requests: try again")
 
-    async def _constraint(self, grammar: str) -> Constraint:
+    def _from_cache(self, grammar: str) -> Constraint | None:
+        cached = self._cached.pop(grammar, None)
+        return None if cached is None or cached.has_failed else self._sharing(grammar, cached)
+
+    def _sharing(self, grammar: str, cached: _Cached) -> Constraint:
+        """Make a grammar the cache's newest entry, and return a constraint with a copy of its matcher."""
+
+        def recompile() -> LLMatcher:
+            cached.has_failed = True
+            return self._compile(grammar)
+
+        self._cached[grammar] = cached
+        if len(self._cached) > _GRAMMARS_MAX:
+            self._cached.popitem(last=False)
+        return Constraint(cached.matcher.deep_copy(), self._vocabulary, self._eos_ids, self._tokenizer, recompile)
+
+    async def _compiled(self, grammar: str) -> Constraint:
         if self._tokenizer is None:  # Done once, and takes seconds for a large vocabulary.
             self._tokenizer = await trio.to_thread.run_sync(self._read_tokenizer, abandon_on_cancel=True)
+        began = trio.current_time()
         with trio.move_on_after(_COMPILE_S_MAX):
             matcher = await trio.to_thread.run_sync(self._compile, grammar, abandon_on_cancel=True)
-            return Constraint(matcher, self._vocabulary, self._eos_ids, self._tokenizer)
+            if trio.current_time() - began > _CACHED_COMPILE_S_MAX:
+                return Constraint(matcher, self._vocabulary, self._eos_ids, self._tokenizer)
+            return self._sharing(grammar, _Cached(matcher))
         raise _refusal(f"the schema took longer than {_COMPILE_S_MAX:.0f} s to compile: simplify it")
 
     def _read_tokenizer(self) -> _Vocabulary:
@@ -212,7 +272,7 @@ class Grammars:
             system.release_free_memory()  # The allocator would keep the tokenizer's JSON and its parsed copies.
 
     def _compile(self, grammar: str) -> LLMatcher:
-        """Compile a schema or grammar. Runs in a worker thread."""
+        """Compile a schema or grammar. It blocks, so it must not run in trio's thread."""
         assert self._tokenizer is not None
         if grammar.startswith("{"):
             try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -41,22 +42,50 @@ def test_a_refusal_names_the_keyword_and_does_not_quote_a_grammar():
     assert "secret" not in str(refused.value)
 
 
-def test_a_request_that_exceeds_the_lexers_limits_harms_no_later_one(monkeypatch):
-    monkeypatch.setattr(compiling, "_LIMITS", LLParserLimits(max_lexer_states=100))
-    tokenizer = byte_tokenizer()
-    grammars = Grammars(tokenizer, len(tokenizer), {tokenizer.eos_token_id})
+class Cache:
+    """A cache of grammars whose lexers have room for few states. It counts how often it compiles."""
 
-    def follow(text):
-        constraint = trio.run(grammars.constraint, "start: /[a-z]{0,500}!/")
-        for token_id in tokenizer.encode(text, add_special_tokens=False):
-            constraint.allow(torch.zeros(len(tokenizer)))
+    def __init__(self, monkeypatch):
+        monkeypatch.setattr(compiling, "_LIMITS", LLParserLimits(max_lexer_states=100))
+        self.compile = Mock(wraps=compiling.compile_grammar)
+        monkeypatch.setattr("meshmoe.engine.sampling.grammar.compile_grammar", self.compile)
+        self._tokenizer = byte_tokenizer()
+        self._grammars = Grammars(self._tokenizer, len(self._tokenizer), {self._tokenizer.eos_token_id})
+
+    def begin(self):
+        grammar = "start: /(" + "|".join(f"{letter}{{1,500}}" for letter in "abcd") + ")!/"
+        return trio.run(self._grammars.constraint, grammar, clock=MockClock())
+
+    def follow(self, constraint, text):
+        """Generate a text, and return whether that completes the output."""
+        for token_id in self._tokenizer.encode(text, add_special_tokens=False):
+            assert constraint.allow(torch.zeros(len(self._tokenizer)))[token_id] == 0
             constraint.accept(token_id)
         return constraint.complete
 
-    assert follow("ab!")
+
+def test_a_repeated_grammar_is_compiled_once(monkeypatch):
+    cache = Cache(monkeypatch)
+    assert all(cache.follow(cache.begin(), "aa!") for _ in range(3))
+    assert cache.compile.call_count == 1
+
+
+def test_a_request_that_exceeds_the_lexers_limits_harms_no_other(monkeypatch):
+    cache = Cache(monkeypatch)
+    running = cache.begin()
+    cache.follow(running, "bb")
     with pytest.raises(RequestError, match="too complex"):
-        follow("a" * 400)
-    assert follow("ab!")
+        cache.follow(cache.begin(), "a" * 400)
+    assert cache.follow(running, "bbb!")
+    cache.compile.reset_mock()
+    assert all(cache.follow(cache.begin(), "cc!") for _ in range(3))
+    assert cache.compile.call_count == 1
+
+
+def test_the_lexer_states_of_requests_do_not_add_up(monkeypatch):
+    cache = Cache(monkeypatch)
+    assert all(cache.follow(cache.begin(), letter * 60 + "!") for letter in "abcd")
+    assert cache.compile.call_count > 1, "a shared lexer has been full"
 
 
 def outcomes_in_a_queue(monkeypatch, compile_s):
