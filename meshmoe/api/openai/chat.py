@@ -175,6 +175,7 @@ async def ask(
             opening,
             tools,
             schemas=schemas,
+            is_constrained=follows is not None,
             going_on=bool(body.continue_final_message),
             one_call=one_call,
             special_tokens=special_tokens(tokenizer, marks) if marks else None,

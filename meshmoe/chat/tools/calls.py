@@ -51,7 +51,7 @@ def _json_call_head(text: str) -> tuple[str, int] | None:
 
 
 def parser_for(
-    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, Schema]
+    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, Schema], *, may_repeat: bool
 ) -> PartialCall | None:
     """Return a parser for the first call of a region, or None if the call cannot be parsed before it is complete.
 
@@ -60,29 +60,35 @@ def parser_for(
         name: The tool's name, if the region's opening has it.
         form: The model's format, or None for plain JSON.
         schemas: The argument schemas by tool name.
+        may_repeat: Whether a key may have several values, of which the last counts.
     """
     if name is None:
         head = _json_call_head(text)
-        return None if head is None else PartialJsonCall(*head)
+        return None if head is None else PartialJsonCall(*head, may_repeat=may_repeat)
     if form is None or form.parameter is None:
-        return PartialJsonCall(name, 0)
+        return PartialJsonCall(name, 0, may_repeat=may_repeat)
     if GEMMA_QUOTE in form.more_marks:
-        return PartialGemmaCall(name, 0)
-    return None if form.nested else PartialXmlCall(name, form, schemas.get(name, ANY_OBJECT))
+        return PartialGemmaCall(name, 0, may_repeat=may_repeat)
+    return None if form.nested else PartialXmlCall(name, form, schemas.get(name, ANY_OBJECT), may_repeat=may_repeat)
 
 
 def parse_calls(
-    text: str, name: str | None, form: ToolCallFormat | None, schemas: Mapping[str, Schema], ending: Ending
+    text: str,
+    name: str | None,
+    form: ToolCallFormat | None,
+    schemas: Mapping[str, Schema],
+    ending: Ending,
+    *,
+    may_repeat: bool,
 ) -> tuple[Calls, str]:
     """Return the calls of a complete region, and the text after them. See `parser_for`."""
     if name is None:
-        return _listed_calls(text, ending)
-    parser = parser_for(text, name, form, schemas)
+        return _listed_calls(text, ending, may_repeat=may_repeat)
+    parser = parser_for(text, name, form, schemas, may_repeat=may_repeat)
     if parser is None:
-        is_whole = ending == "tag" and is_well_nested(text)
-        return [
-            (name, nested_arguments(text, schemas.get(name, ANY_OBJECT)) if is_whole else invalid_arguments(text))
-        ], ""
+        if ending != "tag" or not is_well_nested(text, may_repeat=may_repeat):
+            return [(name, invalid_arguments(text))], ""
+        return [(name, nested_arguments(text, schemas.get(name, ANY_OBJECT), may_repeat=may_repeat))], ""
     brackets = ("{", "(") if isinstance(parser, PartialGemmaCall) else ("{",)
     if isinstance(parser, PartialJsonCall) and ending != "length" and not text.lstrip().startswith(brackets):
         return [(name, _free_text(text))], ""
@@ -107,16 +113,16 @@ def _finish(parser: PartialCall, text: str, ending: Ending) -> tuple[str, str]:
     return parser.as_invalid(), ""
 
 
-def _listed_calls(text: str, ending: Ending) -> tuple[Calls, str]:
+def _listed_calls(text: str, ending: Ending, *, may_repeat: bool) -> tuple[Calls, str]:
     """Parse calls that name their tools: JSON objects, a name followed by arguments, or Python's syntax."""
     calls: Calls = []
     while text.strip(" \n,;]"):
         head = _json_call_head(text)
         if head is not None:
-            arguments, text = _finish(PartialJsonCall(*head), text, ending)
+            arguments, text = _finish(PartialJsonCall(*head, may_repeat=may_repeat), text, ending)
             calls.append((head[0], arguments))
         else:
-            more, text = _unusual_calls(text, ending, is_first=not calls)
+            more, text = _unusual_calls(text, ending, is_first=not calls, may_repeat=may_repeat)
             if not more:
                 return calls, text
             calls += more
@@ -124,17 +130,17 @@ def _listed_calls(text: str, ending: Ending) -> tuple[Calls, str]:
     return calls, ""
 
 
-def _unusual_calls(text: str, ending: Ending, *, is_first: bool) -> tuple[Calls, str]:
+def _unusual_calls(text: str, ending: Ending, *, is_first: bool, may_repeat: bool) -> tuple[Calls, str]:
     """Parse calls that do not begin with a name and a JSON object. Returns no calls if ``text`` names no tool."""
-    calls, rest = python_calls(text)
+    calls, rest = python_calls(text, may_repeat=may_repeat)
     if calls:
         return calls, rest
     with suppress(UnreadableCallError):
-        value, end = json_value(text)
+        value, end = json_value(text, may_repeat=may_repeat)
         if not _REST_OF_ARGUMENTS.match(text[end:].lstrip()):
             return _calls_of_value(value), text[end:].lstrip(" \n}]")
     with suppress(UnreadableCallError):
-        return _calls_of_value(python_value(text.strip())), ""
+        return _calls_of_value(python_value(text.strip(), may_repeat=may_repeat)), ""
     before = _NAME_BEFORE.match(text) if is_first else None
     if before and before.end() == len(text) and ending != "length":
         return [(before["name"], "{}")], ""
@@ -155,21 +161,21 @@ def _calls_of_value(value: Any) -> Calls:
         raise UnreadableCallError
     arguments = function.get("arguments", function.get("parameters", function.get("args")))
     if isinstance(arguments, str):
-        return parse_calls(arguments, name, None, {}, "stop")[0]
+        return parse_calls(arguments, name, None, {}, "stop", may_repeat=False)[0]
     written = json_text({} if arguments is None else arguments)
     return [(name, written if written.startswith("{") else invalid_arguments(written))]
 
 
-def calls_in(value: Any) -> Calls:
+def calls_in(value: Any, *, may_repeat: bool) -> Calls:
     """Return the name and JSON arguments of each call that a tokenizer's own response template has parsed.
 
     ``value`` is an object in OpenAI's format, whose arguments are a string or an object, or else text with JSON in it.
     """
     if isinstance(value, list):
-        return [call for item in value for call in calls_in(item)]
+        return [call for item in value for call in calls_in(item, may_repeat=may_repeat)]
     function = value.get("function", value) if isinstance(value, dict) else value
     if isinstance(function, str):
-        return _listed_calls(function, "stop")[0]
+        return _listed_calls(function, "stop", may_repeat=may_repeat)[0]
     if isinstance(function.get("arguments"), str):
-        return parse_calls(function["arguments"], str(function["name"]), None, {}, "tag")[0]
+        return parse_calls(function["arguments"], str(function["name"]), None, {}, "tag", may_repeat=may_repeat)[0]
     return _calls_of_value({key: each for key, each in function.items() if key in _CALL_KEYS})

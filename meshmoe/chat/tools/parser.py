@@ -79,7 +79,8 @@ class MessageReader:
         form: The model's output format, used if the tokenizer has no response template.
         opening: The start of the message that the chat template has already emitted.
         tools: The tools as the template received them. Their schemas give the types of unquoted arguments.
-        schemas: The normalized schemas of those tools whose calls follow a grammar.
+        schemas: The normalized schemas of the tools that may be called.
+        is_constrained: Whether the calls follow a grammar. A key that repeats then has its last value, as in JSON.
         going_on: Whether the message continues an assistant prefill.
         one_call: Whether to drop all calls after the first.
         special_tokens: A pattern for the special tokens to hide from the client.
@@ -97,6 +98,7 @@ class MessageReader:
         tools: Sequence[dict[str, Any]] = (),
         *,
         schemas: Mapping[str, Schema] | None = None,
+        is_constrained: bool = False,
         going_on: bool = False,
         one_call: bool = False,
         special_tokens: re.Pattern[str] | None = None,
@@ -113,6 +115,7 @@ class MessageReader:
         self._parses_calls = self._form is not None or (template is not None and has_json_calls(template))
         """Whether calls are parsed here. Otherwise only the tokenizer's own template understands them."""
         self._forbidden = forbidden
+        self._may_repeat = is_constrained
         self._call_opening: dict[str, Any] | None = None
         """The event that has opened the current tool call region."""
         self._partial: PartialCall | None = None
@@ -217,7 +220,8 @@ class MessageReader:
         opening = self._call_opening
         may_call = self._calls_max is None or self._calls < self._calls_max
         if self._partial is None and opening is not None and self._parses_calls and may_call:
-            partial = parser_for(self._unread, opening.get("name"), self._form_of(opening), self._schemas)
+            form = self._form_of(opening)
+            partial = parser_for(self._unread, opening.get("name"), form, self._schemas, may_repeat=self._may_repeat)
             self._partial = None if partial is None or partial.name in self._forbidden else partial
         return None if self._partial is None else (self._partial, self._partial.advance(self._unread))
 
@@ -284,10 +288,13 @@ class MessageReader:
         raw = self._unread
         calls: Calls
         if self._parses_calls:
-            calls, rest = parse_calls(raw, opening.get("name"), self._form_of(opening), self._schemas, ending)
+            form = self._form_of(opening)
+            calls, rest = parse_calls(
+                raw, opening.get("name"), form, self._schemas, ending, may_repeat=self._may_repeat
+            )
         else:
             check_value(closing["value"])  # transformers has decoded it
-            calls = calls_in(closing["value"])
+            calls = calls_in(closing["value"], may_repeat=self._may_repeat)
             rest = "" if calls else raw
             if calls and ending == "length":
                 calls[-1] = calls[-1][0], invalid_arguments(raw)

@@ -7,6 +7,9 @@ a slip whose meaning is certain, and stops at any other. The call is then *inval
 
 The wrong bracket is rejected even by clients that complete open JSON. One that repairs it gets null for each argument,
 because JSON parsers keep the last value of a key.
+
+A key with two values usually shows that a bracket or tag is missing, so it makes a call invalid. Under a grammar,
+nothing is missing, but the keys of a record can repeat. The parsers then get ``may_repeat``, and the last value counts.
 """
 
 from __future__ import annotations
@@ -75,8 +78,9 @@ class PartialCall(ABC):
         emitted: The JSON that `advance` has returned so far.
     """
 
-    def __init__(self, name: str, begin: int) -> None:
+    def __init__(self, name: str, begin: int, *, may_repeat: bool) -> None:
         """Start parsing at the offset ``begin`` of the call's text."""
+        self._may_repeat = may_repeat
         self.name = name
         self.emitted = ""
         self._text = ""
@@ -162,10 +166,10 @@ class PartialCall(ABC):
         return self._text[self._at : self._at + 1]
 
     def _member(self, key: str, value: Any) -> None:
-        if key not in self._values:
+        if key not in self._values or (self._may_repeat and _conflicts(self._values, key, value)):
             self._emit_key(key)
             self._new.append(json_text(value))
-        store(self._values, key, value)
+        store(self._values, key, value, may_repeat=self._may_repeat)
 
     def _begin_string(self, key: str) -> None:
         self._emit_key(key)
@@ -186,10 +190,15 @@ class PartialCall(ABC):
         self._new.append(f"{', ' if self._values else '{'}{json_text(key)}: ")
 
 
-def store(members: dict[str, Any], key: str, value: Any) -> None:
-    """Add a member to an object. Raises `UnreadableCallError` if its key has another value already."""
-    if members.setdefault(key, value) is not value and json_text(members[key]) != json_text(value):
+def store(members: dict[str, Any], key: str, value: Any, *, may_repeat: bool) -> None:
+    """Add a member to an object. Raises `UnreadableCallError` if its key has another value, unless it may repeat."""
+    if not may_repeat and _conflicts(members, key, value):
         raise UnreadableCallError
+    members[key] = value
+
+
+def _conflicts(members: dict[str, Any], key: str, value: Any) -> bool:
+    return key in members and json_text(members[key]) != json_text(value)
 
 
 _DEPTH_MAX = 64
@@ -293,7 +302,7 @@ class PartialJsonCall(PartialCall):
         members: dict[str, Any] = {}
         while (yield from self._has_more("}", is_first=not members)):
             key = yield from self._key()
-            store(members, key, (yield from self._value(depth + 1)))
+            store(members, key, (yield from self._value(depth + 1)), may_repeat=self._may_repeat)
         return members
 
     def _constant(self) -> Parsing[Any]:
@@ -455,9 +464,9 @@ class PartialGemmaCall(PartialJsonCall):
         return self._text[begin:end]
 
 
-def json_value(text: str, begin: int = 0) -> tuple[Any, int]:
+def json_value(text: str, begin: int = 0, *, may_repeat: bool) -> tuple[Any, int]:
     """Parse a JSON value in complete text, with repairs. Returns it and its end. Raises `UnreadableCallError`."""
-    parser = PartialJsonCall("", begin)
+    parser = PartialJsonCall("", begin, may_repeat=may_repeat)
     parser._text = text
     parser._ending = "stop"
     try:

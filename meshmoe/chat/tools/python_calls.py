@@ -30,13 +30,13 @@ _IN_STRING = re.compile(rf"""(?P<escape>{_ESCAPE})|[\\'"\n\r]""")
 _WORDS = re.compile(r"[\w ./@+-]+")
 
 
-def python_calls(text: str) -> tuple[list[tuple[str, str]], str]:
+def python_calls(text: str, *, may_repeat: bool) -> tuple[list[tuple[str, str]], str]:
     """Return the name and JSON arguments of each call, and the text after them. An invalid call is the last one."""
     calls: list[tuple[str, str]] = []
     at = 0
     while call := _CALL.match(text, at):
         try:
-            arguments, at = _arguments(text, call.end())
+            arguments, at = _arguments(text, call.end(), may_repeat=may_repeat)
             if re.match(r"""\s*[,"')]""", text[at:]) and not re.match(r"[\s,]*(?:\]|\Z|[\w.-]+\s*\()", text[at:]):
                 raise UnreadableCallError  # the bracket was part of a string
         except UnreadableCallError:
@@ -45,7 +45,7 @@ def python_calls(text: str) -> tuple[list[tuple[str, str]], str]:
     return calls, text[at:].lstrip(" \n,]")
 
 
-def _arguments(text: str, at: int) -> tuple[dict[str, Any], int]:
+def _arguments(text: str, at: int, *, may_repeat: bool) -> tuple[dict[str, Any], int]:
     arguments = dict[str, Any]()
     while key := _KEY.match(text, at):
         at = key.end()
@@ -57,22 +57,22 @@ def _arguments(text: str, at: int) -> tuple[dict[str, Any], int]:
             at = piece.end()
         written = text[key.end() : at].strip()
         try:
-            value = python_value(written)
+            value = python_value(written, may_repeat=may_repeat)
         except UnreadableCallError:
             if not _WORDS.fullmatch(written):
                 raise
             value = written
-        store(arguments, key["key"], value)
+        store(arguments, key["key"], value, may_repeat=may_repeat)
     end = _CALL_END.match(text, at)
     if end is None:
         raise UnreadableCallError
     return arguments, end.end()
 
 
-def python_value(written: str) -> Any:
+def python_value(written: str, *, may_repeat: bool) -> Any:
     """Parse a literal in JSON's or Python's syntax. Raises `UnreadableCallError`."""
     with suppress(UnreadableCallError):
-        value, end = json_value(written)
+        value, end = json_value(written, may_repeat=may_repeat)
         if end == len(written):
             return value
     try:
@@ -80,11 +80,11 @@ def python_value(written: str) -> Any:
         value = ast.literal_eval(tree)
         encoded = json.dumps(value, allow_nan=False)  # raises for values that JSON lacks, such as a set
         objects = [node for node in ast.walk(tree) if isinstance(node, ast.Dict)]
-        if any(len(ast.literal_eval(node)) < len(node.keys) for node in objects):
+        if not may_repeat and any(len(ast.literal_eval(node)) < len(node.keys) for node in objects):
             raise UnreadableCallError
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):  # ast's signals for deep nesting
         raise UnreadableCallError from None
-    return json_value(encoded)[0]
+    return json_value(encoded, may_repeat=may_repeat)[0]
 
 
 def _strict_literal(found: re.Match[str]) -> str:

@@ -32,12 +32,12 @@ _MINIMAX_TAGS = re.compile(r"\]<\]minimax\[>\[<(?P<end>/?)(?P<name>[^>]+)>")
 _NESTING_MAX = 64
 
 
-def _readings(text: str, types: set[str], schema: Schema) -> list[Any]:
+def _readings(text: str, types: set[str], schema: Schema, *, may_repeat: bool) -> list[Any]:
     """Return what an unquoted text may mean, the most likely first. Only those that fit the schema count, if any do.
 
     So ``12`` is a string if the number is above its maximum, and so is ``[1]`` if only a list of strings is allowed.
     """
-    values = _typed_values(text, types)
+    values = _typed_values(text, types, may_repeat=may_repeat)
     if "string" in types:
         exact = [value for value in values if _is_spelling_of(text, value) and text not in schema.constants]
         values = [*exact, text, *values]
@@ -58,16 +58,16 @@ def _is_spelling_of(text: str, value: Any) -> bool:
         return False
 
 
-def _typed_values(text: str, types: set[str]) -> list[Any]:
+def _typed_values(text: str, types: set[str], *, may_repeat: bool) -> list[Any]:
     """Convert an unquoted text to those of some JSON types, other than a string, that it can have."""
     word = text.strip()
     values: list[Any] = []
     with suppress(UnreadableCallError):
-        value, end = json_value(word.lower() if word.lower() in ("true", "false") else word)
+        value, end = json_value(word.lower() if word.lower() in ("true", "false") else word, may_repeat=may_repeat)
         values += [value] if end == len(word) else []
     if not values and word.startswith(("[", "{")):  # some templates teach Python's syntax
         with suppress(UnreadableCallError):
-            values.append(python_value(word))
+            values.append(python_value(word, may_repeat=may_repeat))
     if values and isinstance(values[0], float) and values[0].is_integer():
         values.append(int(values[0]))
     if word in ("0", "1"):
@@ -85,10 +85,11 @@ class PartialXmlCall(PartialCall):
         name: The tool's name.
         form: The model's format.
         schema: The schema of the tool's arguments.
+        may_repeat: Whether a key may have several values, of which the last counts.
     """
 
-    def __init__(self, name: str, form: ToolCallFormat, schema: Schema) -> None:
-        super().__init__(name, 0)
+    def __init__(self, name: str, form: ToolCallFormat, schema: Schema, *, may_repeat: bool) -> None:
+        super().__init__(name, 0, may_repeat=may_repeat)
         assert form.parameter is not None
         syntax = form.template["fields"]["tool_calls"]["content_args"]
         begin, end = form.parameter
@@ -134,7 +135,7 @@ class PartialXmlCall(PartialCall):
         """Parse arguments that the model has emitted as one JSON object."""
         while self._ending is None:
             yield
-        arguments, self._at = json_value(self._text, self._at)
+        arguments, self._at = json_value(self._text, self._at, may_repeat=self._may_repeat)
         for key, value in arguments.items():
             self._member(key, value)
 
@@ -156,6 +157,8 @@ class PartialXmlCall(PartialCall):
         while len(types) > 1 and self._ending is None and len(self._text) < begin + _HEAD_CHARS:
             yield
         is_text = types <= {"string"} or ("string" in types and not _NOT_ONLY_TEXT.match(self._text, begin))
+        if self._may_repeat:
+            self._undecided.pop(key, None)
         is_new = key not in self._values and key not in self._undecided
         if is_text and is_new and not self._is_cdata(begin):
             self._begin_string(key)
@@ -169,10 +172,10 @@ class PartialXmlCall(PartialCall):
         else:
             cdata = _CDATA.fullmatch(value) if self._has_cdata else None
             value = value if cdata is None else cdata["text"]
-            readings = _readings(value, types, self._schema.member(key))
+            readings = _readings(value, types, self._schema.member(key), may_repeat=self._may_repeat)
             is_undecided = len(set(map(type, readings))) > 1 and len(self._schema.objects) > 1
-            if is_undecided and key not in self._values:
-                store(self._undecided, key, readings)
+            if is_undecided:
+                store(self._undecided, key, readings, may_repeat=self._may_repeat)
             else:
                 self._member(key, readings[0])
         self._at = following
@@ -255,7 +258,7 @@ def _key_of(tag: re.Match[str]) -> str:
     return str(tag["key"] or tag.groupdict().get("bare_key") or "")
 
 
-def nested_arguments(written: str, schema: Schema) -> str:
+def nested_arguments(written: str, schema: Schema, *, may_repeat: bool) -> str:
     """Convert MiniMax-M3's complete arguments, in which lists and objects are nested elements, to JSON."""
 
     @cache  # Alternatives that contain each other would otherwise take exponential time.
@@ -265,7 +268,7 @@ def nested_arguments(written: str, schema: Schema) -> str:
         if not inner:
             containers: list[Any] = [] if text.strip() else [{}, []]
             empty = [value for value in containers if json_type(value) in types]
-            readings = _readings(text, types, schema)
+            readings = _readings(text, types, schema, may_repeat=may_repeat)
             candidates = [*readings, *empty] if "string" in types else [*empty, *readings]
         else:
             shapes = schema.shapes if types & {"object", "string"} else [*schema.shapes, *ANY_VALUE.objects]
@@ -304,8 +307,8 @@ def _elements(text: str) -> list[tuple[str, str]]:
     return [*found, (name, text[begin:])] if depth > 0 else found
 
 
-def is_well_nested(text: str) -> bool:
-    """Return whether MiniMax-M3's elements are all closed, have no text between them, and repeat no key."""
+def is_well_nested(text: str, *, may_repeat: bool) -> bool:
+    """Return whether MiniMax-M3's elements are all closed, have no text between them, and repeat no key wrongly."""
     names: list[str] = []
     siblings = [set[str]()]
     at = 0
@@ -320,7 +323,8 @@ def is_well_nested(text: str) -> bool:
                 return False
             siblings.pop()
             continue
-        if tag["name"] in siblings[-1] - {"item"} or len(names) > _NESTING_MAX:
+        is_repeated = tag["name"] in siblings[-1] - {"item"}
+        if (is_repeated and not may_repeat) or len(names) > _NESTING_MAX:
             return False
         siblings[-1].add(tag["name"])
         siblings.append(set())

@@ -17,7 +17,7 @@ import jsonschema_rs
 
 from meshmoe.chat.schema.normalize import SchemaError
 from meshmoe.core.errors import RequestError
-from tests.chat.schema.speakers import ANSWER, Speaker, repeats_a_key
+from tests.chat.schema.speakers import ANSWER, Speaker
 
 
 def is_for_2020(compatibility):
@@ -87,10 +87,7 @@ def try_case(form, schema, instances, samples, counts):
             value = json.loads(speaker.read(text))
             judge.validate(value if form == ANSWER else value["v"])
         except (RequestError, ValueError) as error:
-            if isinstance(error, json.JSONDecodeError) and repeats_a_key(text):
-                counts["with a repeated key"] += 1
-            else:
-                yield f"{str(error).partition(chr(10))[0][:200]}: {text[:300]!r}"
+            yield f"{str(error).partition(chr(10))[0][:200]}: {text[:300]!r}"
 
 
 def main():

@@ -1,7 +1,6 @@
 """Tries a schema's grammar in one call format, or as an answer, and reads the output as a client would get it."""
 
 import json
-import re
 
 import numpy as np
 from llguidance import LLMatcher
@@ -41,7 +40,6 @@ _WORDS = [
 ]
 """Texts that are easily misread."""
 _BRACKETS = ['"', "'", "}", "]", ")", ",", '<|"|>']
-_KEY = re.compile(r"""[{,] ?["']([^:]*)["']:|(?:parameter=|name="|arg_key[:\w]*>)([^<>"]+)|[{(,] ?([\w.$@/-]+)[:=]""")
 _TOKENS_MAX = 700
 
 
@@ -116,12 +114,8 @@ class Speaker:
             return text
         check = OutputCheck(tools=[CheckedTool("f", self._schema)] if self._strict else [])
         tools = [{"type": "function", "function": {"name": "f"}}]
-        reader = MessageReader(self._tokenizer, self._form, "", tools, schemas={"f": self._schema}, check=check)
+        reader = MessageReader(
+            self._tokenizer, self._form, "", tools, schemas={"f": self._schema}, is_constrained=True, check=check
+        )
         (call,) = [part.call for part in reader.finish(text, "stop") if part.call]
         return call.arguments
-
-
-def repeats_a_key(text):
-    """Return whether an output may have a key twice in one object, which no grammar can prevent for unlisted keys."""
-    keys = ["".join(groups) for groups in _KEY.findall(text)]
-    return len(set(keys)) < len(keys)

@@ -9,9 +9,11 @@ import pytest
 
 from meshmoe.chat.schema.formats import FORMATS
 from meshmoe.chat.schema.normalize import SchemaError
+from meshmoe.chat.schema.shapes import json_type
+from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE
 from meshmoe.core.errors import RequestError
 from tests.chat.schema.random_schemas import random_arguments
-from tests.chat.schema.speakers import ANSWER, CALL_FORMATS, Speaker, repeats_a_key
+from tests.chat.schema.speakers import ANSWER, CALL_FORMATS, Speaker
 
 GENERATED = json.loads(Path(__file__).with_name("generated.json").read_text(encoding="utf-8"))
 """What pydantic 2.14 and zod 4.7 generate for a model with the one field ``v``, each with a valid value."""
@@ -24,12 +26,7 @@ def check_samples(speaker, schema, rng, count):
     judge = jsonschema_rs.validator_for(schema, validate_formats=True)
     checked = 0
     for text in filter(None, (speaker.sample(rng) for _ in range(count))):
-        try:
-            value = json.loads(speaker.read(text))
-        except json.JSONDecodeError:
-            assert repeats_a_key(text), text
-            continue
-        assert judge.is_valid(value), (schema, text)
+        assert judge.is_valid(json.loads(speaker.read(text))), (schema, text)
         checked += 1
     return checked
 
@@ -77,6 +74,24 @@ def test_the_other_arguments_decide_the_type_of_an_unquoted_one(name):
     speaker = Speaker(name, {"anyOf": choices})
     for arguments in ({"value": 12, "kind": "integer"}, {"value": "12", "kind": "string"}):
         assert json.loads(speaker.read(speaker.text_of(arguments))) == arguments
+
+
+@pytest.mark.parametrize("name", [ANSWER, *CALL_FORMATS])
+@pytest.mark.parametrize("values", [(1, 2), ("a", "b")], ids=str)
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_the_last_value_of_a_records_repeated_key_counts(name, values, is_nested):
+    schema = {"type": "object", "additionalProperties": {"type": json_type(values[0])}}
+    written = {"ann": values[0], "bob": values[1]}
+    expected = {"ann": values[1]}
+    if is_nested:
+        schema = {"properties": {"v": schema}}
+        written = {"v": written}
+        expected = {"v": expected}
+    speaker = Speaker(name, schema)
+    text = speaker.text_of(written).replace("bob", "ann")
+    if name == "gemma":
+        text = text.replace('"', GEMMA_QUOTE)
+    assert json.loads(speaker.read(text)) == expected
 
 
 @pytest.mark.parametrize("name", ["qwen-coder", "glm"])
