@@ -19,6 +19,8 @@ _PLAIN_KEY = r"/[A-Za-z0-9_$@.\/-]{1,128}/"
 _UNQUOTED_NAME = re.compile(r"""(?![\s/])[^<>"\x00-\x1f]+(?<!\s)""")
 _BARE_NAME = re.compile(r"""(?!\s)[^<>"'=,(){}\x00-\x1f]{1,128}(?<!\s)""")
 """The names that the parser can read inside a tag, and those that it can read before ``=`` or ``:``."""
+_UNMARKED_NAME = re.compile(r"[\w.$@/-][\w .$@/:\[\]-]{0,127}(?<! )")
+"""The names by which the parser tells a call from text, in a format that has no marker for calls."""
 _COLON_AND_VALUE = re.compile(r":\s*(?:[-\d\[]|[Tt]rue|[Ff]alse|null|None|$)")
 _ESCAPE = r"""\\(["\\\/bfnrt]|u[0-9a-fA-F]{4})"""
 _JSON_STRING = rf"""/"([^"\\\x00-\x1f]|{_ESCAPE})*"/"""
@@ -83,7 +85,7 @@ class _SeparateArguments(JsonArguments):
 
     def _parameter(self, key: Key, schema: Schema) -> str:
         """Match one argument. Returns "" if the format cannot express it."""
-        name = self._plain_key(key, _BARE_NAME)
+        name = self._plain_key(key, _BARE_NAME if self._form.marked else _UNMARKED_NAME)
         return name and f"{self._lark.text(self._begin, KEY=name)} {self._value(schema)}"
 
     def _plain_key(self, key: Key, readable: re.Pattern[str]) -> str:

@@ -24,7 +24,7 @@ _PLACEHOLDERS = {"INDEX": "/[0-9]+/", "IDENTIFIER": "/[A-Za-z0-9]{1,32}/"}
 
 def literal(text: str) -> str:
     """Match exactly this text, spelled with ordinary tokens."""
-    return json.dumps(text, ensure_ascii=False)
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", r"\u007f")  # Unlike JSON, Lark needs DEL escaped.
 
 
 def one_of(choices: Iterable[str]) -> str:

@@ -7,7 +7,8 @@
 3. `algebra` intersects and subtracts shapes, which `combining` uses to resolve ``allOf``, ``oneOf``, ``not`` and so on.
 4. `normalize` links the results, and removes every shape that no value fits, so that a grammar has no dead end.
 
-Every value that a strict result generates is valid under the original schema. The reverse does not always hold:
+Every value that a strict result generates is valid under the original schema, except that a time has no offset if its
+``pattern`` forbids one. The reverse does not always hold:
 
 - If an object lists ``properties`` and says nothing about others, none are generated.
 - A schema without ``type`` that describes members, items or text generates only that type.

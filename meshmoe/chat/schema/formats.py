@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
+
+from meshmoe.chat.schema.languages import Language, LanguageError, intersection, is_empty
+from meshmoe.chat.schema.patterns import language_of
 
 
 class Format(NamedTuple):
@@ -11,10 +15,19 @@ class Format(NamedTuple):
     Attributes:
         generated: Matches only valid strings, and all that are in common use.
         possible: Matches every valid string. It decides what to avoid where a value must not have the format.
+        local: Matches the times without an offset, which RFC 3339 lacks.
     """
 
     generated: str
     possible: str = ""
+    local: str = ""
+
+    def beside(self, pattern: Language) -> Format:
+        """Return what the format means beside a pattern. zod describes a local time by a pattern without an offset."""
+        with suppress(LanguageError):
+            if self.local and is_empty(intersection(pattern, language_of(self.generated))):
+                return Format(self.local, f"{self.local}|{self.possible}")
+        return self
 
 
 _LEAP_YEAR = r"(\d\d(0[48]|[2468][048]|[13579][26])|(0[48]|[2468][048]|[13579][26])00)"
@@ -22,6 +35,7 @@ _DAY = r"((0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]
 _DATE = rf"(([1-9]\d\d\d|0[1-9]\d\d|00[1-9]\d|000[1-9])-{_DAY}|{_LEAP_YEAR}-02-29)"
 _MINUTE = r"([01]\d|2[0-3]):[0-5]\d"
 _TIME = rf"{_MINUTE}:[0-5]\d(\.\d{{1,9}})?([Zz]|[+-]{_MINUTE})"
+_LOCAL_TIME = rf"{_MINUTE}(:[0-5]\d(\.\d{{1,9}})?)?"
 _HOURS = r"T(\d+H(\d+M(\d+S)?)?|\d+M(\d+S)?|\d+S)"
 _DURATION = rf"P((\d+Y(\d+M(\d+D)?)?|\d+M(\d+D)?|\d+D)({_HOURS})?|{_HOURS}|\d+W)"
 
@@ -51,7 +65,8 @@ _PERCENT = f"%{_HEX}{{2}}"
 _IN_NAME = f"([A-Za-z0-9._~!$&'()*+,;=-]|{_PERCENT})"
 _IN_PATH = f"([A-Za-z0-9._~!$&'()*+,;=:@-]|{_PERCENT})"
 _SEGMENTS = f"(/{_IN_PATH}*)*"
-_AUTHORITY = rf"//(({_IN_NAME}|:)*@)?({_IN_NAME}*|\[{_IPV6}\])(:\d{{1,4}}|:[1-5]\d{{4}}|:6[0-4]\d{{3}})?{_SEGMENTS}"
+_PORT = r"(\d{1,4}|[1-5]\d{4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5])"
+_AUTHORITY = rf"//(({_IN_NAME}|:)*@)?({_IN_NAME}*|\[{_IPV6}\])(:{_PORT})?{_SEGMENTS}"
 _ABSOLUTE_PATH = f"/({_IN_PATH}+{_SEGMENTS})?"
 _QUERY = rf"(\?({_IN_PATH}|[/?])*)?(#({_IN_PATH}|[/?])*)?"
 _URI = f"[A-Za-z][A-Za-z0-9+.-]*:({_AUTHORITY}|{_ABSOLUTE_PATH}|{_IN_PATH}+{_SEGMENTS}){_QUERY}"
@@ -70,8 +85,8 @@ _SCHEME = "^[A-Za-z][A-Za-z0-9+.-]*:"
 
 FORMATS = {
     "date": Format(f"^{_DATE}$", r"^\d{4}-\d\d-\d\d$"),
-    "time": Format(f"^{_TIME}$", r"^\d\d:\d\d:\d\d"),
-    "date-time": Format(f"^{_DATE}[Tt]{_TIME}$", r"^\d{4}-\d\d-\d\d[Tt ]\d\d:"),
+    "time": Format(f"^{_TIME}$", r"^\d\d:\d\d:\d\d", f"^{_LOCAL_TIME}$"),
+    "date-time": Format(f"^{_DATE}[Tt]{_TIME}$", r"^\d{4}-\d\d-\d\d[Tt ]\d\d:", f"^{_DATE}[Tt ]{_LOCAL_TIME}$"),
     "duration": Format(f"^{_DURATION}$", "^P[0-9T]"),
     "email": Format(f"^{_EMAIL}$", "@"),
     "idn-email": Format(f"^{_EMAIL}$", "@"),

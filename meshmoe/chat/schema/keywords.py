@@ -1,6 +1,7 @@
 """Reads the keywords of a schema, in the spellings of drafts 4 to 2020-12 and of OpenAPI.
 
 Unknown keywords, and keywords whose value is null, restrict nothing. Only the subschemas that can apply are read.
+PHP and Lua cannot tell an empty list from an empty object, so each may stand for the other.
 """
 
 from __future__ import annotations
@@ -76,6 +77,8 @@ class _Reader:
         """Return the term of a subschema, which may not have been read yet."""
         if isinstance(schema, bool):
             return TRUE if schema else FALSE
+        if schema is None or schema == []:
+            return TRUE
         if not isinstance(schema, dict):
             return Term(place, flaws=[Flaw("the schema", place, "is neither an object nor a boolean")])
         if schema.keys().isdisjoint(_OWN) and schema.keys().isdisjoint(_COMBINING):
@@ -121,7 +124,8 @@ class _Subschema:
         value = self._schema.get(keyword, default)
         if value is default or (isinstance(value, kind) and (kind is bool or not isinstance(value, bool))):
             return value
-        self._flaws.append(self._flaw(keyword, "has a value of the wrong type"))
+        if kind not in (list, dict) or value not in ([], {}):
+            self._flaws.append(self._flaw(keyword, "has a value of the wrong type"))
         return default
 
     def _number(self, keyword: str) -> Fraction | None:
@@ -207,10 +211,12 @@ class _Subschema:
         languages = []
         possible = []
         pattern = self._get("pattern", str)
-        if pattern is not None and (language := self._language("pattern", pattern)):
+        language = None if pattern is None else self._language("pattern", pattern)
+        if language:
             languages.append(language)
             possible.append(language)
         if known := FORMATS.get(str(self._schema.get("format"))):
+            known = known if language is None else known.beside(language)
             languages.append(language_of(known.generated))
             possible.append(language_of(known.possible))
         return Text(*self._counts("Length"), tuple(languages), tuple(possible))

@@ -64,7 +64,7 @@ def _normalized(text: str, is_strict: bool, is_arguments: bool) -> Schema:
         terms: Terms = (read(schema),)
         if is_arguments:
             # A tool without parameters has an empty list of them, and not a free-form object.
-            is_closed = isinstance(schema, dict) and schema.get("properties") == {}
+            is_closed = isinstance(schema, dict) and schema.get("properties") in ({}, [])
             terms += (Term("#", [Case(Members(is_closed=is_closed), is_declared=True)]),)
         return _Linker(is_strict=is_strict).link(terms)
     except (TooComplexError, SchemaError) as error:

@@ -44,6 +44,16 @@ CHAIN = {"type": "object", "properties": {"next": {"$ref": "#/$defs/link"}}, "re
         ),
         ({"properties": {"a": INTEGER, "loop": {"$ref": "#/$defs/link"}}, "$defs": {"link": CHAIN}}, [{"a": 1}], []),
         ({"$ref": "#/$defs/a", "$defs": {"a": INTEGER, "unused": {"contains": TEXT}}}, [1], ["a"]),
+        ({"type": "object", "properties": [], "required": {}, "additionalProperties": []}, [{}, {"a": 1}], [[]]),
+        ({"properties": {"a": None, "b": []}}, [{"a": 1, "b": "x"}], []),
+        ({**TEXT, "format": "time", "pattern": r"^\d\d:\d\d(:\d\d)?$"}, ["10:00", "23:59:59"], ["24:00"]),
+        ({**TEXT, "format": "time", "pattern": "^10"}, ["10:00:00Z"], ["10:00:00"]),
+        (
+            {**TEXT, "format": "date-time", "pattern": r"^[\d-]+T[\d:]+$"},
+            ["2028-02-29T10:00:00"],
+            ["2027-02-29T10:00:00"],
+        ),
+        ({**TEXT, "format": "uri"}, ["http://a:65535/"], ["http://a:65536/"]),
         ({"const": {"a": None}}, [{"a": None}], [{}]),
     ],
 )

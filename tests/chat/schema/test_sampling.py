@@ -94,6 +94,21 @@ def test_the_last_value_of_a_records_repeated_key_counts(name, values, is_nested
     assert json.loads(speaker.read(text)) == expected
 
 
+@pytest.mark.slow_after(3)
+@pytest.mark.parametrize("name", list(dict.fromkeys([ANSWER, "qwen-coder", "llama, python", *CALL_FORMATS])))
+def test_a_name_and_a_constant_may_have_any_character(name):
+    for text in (f"a{char}b" for char in "\x00\x1b\x7f\x85\u2028\ufeff\\'\"#%+:[é "):
+        for key, value in ((text, 1), ("v", text)):
+            schema = {"properties": {key: {"const": value}}, "required": [key]}
+            try:
+                speaker = Speaker(name, schema)
+            except RequestError as error:
+                assert "cannot express" in str(error)
+                Speaker(name, schema, strict=False)
+                continue
+            assert json.loads(speaker.read(speaker.sample(Random(0)))) == {key: value}
+
+
 @pytest.mark.parametrize("name", ["qwen-coder", "glm"])
 def test_a_string_cannot_end_too_early_or_swallow_its_end_tag(name):
     speaker = Speaker(name, {"properties": {"name": {"type": "string", "minLength": 3, "maxLength": 128}}})
