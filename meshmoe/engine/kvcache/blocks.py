@@ -301,10 +301,14 @@ class KvSequence:
         in_window = self._pool.layout.window_blocks() + 1 - (len(self._blocks) - self._window_from)
         return self._bytes_of(blocks, max(0, min(blocks, in_window)))
 
+    def has_window_at(self, length: int) -> bool:
+        """Return whether it still has the pages that sliding windows read after its first ``length`` tokens."""
+        return self._windows.first_needed(length) >= self._window_from
+
     def truncate(self, length: int) -> None:
         """Keep only the first ``length`` tokens, or none if a window or a recurrent state cannot go back that far."""
         assert 0 <= length <= self.length and self.last is None
-        if self._windows.first_needed(length) < self._window_from:
+        if not self.has_window_at(length):
             length = 0
         if self.state is not None:
             length = self.state.go_back(length)

@@ -126,9 +126,12 @@ class RemoteSequences:
         self.leave(key, sequence, relays=False)
 
     def readable(self, key: SequenceKey, tokens: int) -> KvSequence | None:
-        """Return a sequence that is between two steps, if it has so many tokens. Read it before the job yields."""
+        """Return a sequence that is between two steps, if a row can attend to its first ``tokens``.
+
+        Read it before the job yields.
+        """
         sequence = self._idle.get(key)
-        if sequence is None:
+        if sequence is None or not sequence.has_window_at(tokens):
             return None
         relayed = None if self._relay is None else self._relay.length_of(key)
         return sequence if tokens <= (sequence.length if relayed is None else relayed) else None

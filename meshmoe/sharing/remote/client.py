@@ -515,6 +515,8 @@ class Client:
         native = self._model.native
         if len(tokens) != len(rows.sampled) or (native is not None and max(tokens, default=0) >= native.logits):
             raise WireError(f"{pipeline[-1].node} sent tokens that do not match the call")
+        if min(tokens, default=0) < 0:  # Another route may succeed, so the request must not see this.
+            raise WireError(f"{pipeline[-1].node} could not sample: its logits are not finite, or it has no memory")
         computed_s = [own_us / 1e6 for own_us in message.computed_us if len(message.computed_us) == len(pipeline)]
         if tensor is None and not rows.wanted:
             nothing = torch.empty(0, sizes.hidden, dtype=sizes.dtype)

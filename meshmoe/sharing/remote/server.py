@@ -16,6 +16,7 @@ from time import perf_counter
 from typing import Literal
 
 import msgspec
+import numpy as np
 import trio
 from torch import Tensor
 
@@ -29,7 +30,7 @@ from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, R
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
 from meshmoe.native.library import locked_library
-from meshmoe.network.transfers.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
+from meshmoe.network.transfers.calls import MeshKnowledge, is_finite, is_of, pack_tensor, unpack_tensor
 from meshmoe.sharing.remote.drafts import serve_drafts
 from meshmoe.sharing.remote.progress import ProgressReporter
 from meshmoe.tasks import start_unless_closed
@@ -264,7 +265,12 @@ class Server:
                 sampling=call.sampling,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
-        tensor = pack_tensor(done.hidden) if len(done.hidden) else None
+        hidden = done.hidden
+        if call.sampled and not is_finite(hidden):  # A quantized head turns NaN into zeros, so no token would show it.
+            raise MeshmoeError("the last hidden states are NaN or infinite")
+        if len(hidden) != len(call.wanted):
+            hidden = hidden[np.searchsorted(_last_rows(call), call.wanted).tolist()]
+        tensor = pack_tensor(hidden) if len(hidden) else None
         reply = PipelineReply(call.id, call.held_us, computed_us, tuple(done.tokens))
         return self._send(NodeId(call.home), call, reply, tensor, chosen)
 
@@ -363,7 +369,12 @@ def _rows_of(call: PipelineCall) -> PassRows:
     rows = PassRows(call.sequences, call.tokens, call.decode, range(size), size, may_relay=True)
     if len(call.ranges) > 1:
         return rows
-    return replace(rows, wanted=call.wanted, sampled=call.sampled, sampling=call.sampling)
+    return replace(rows, wanted=_last_rows(call), sampled=call.sampled, sampling=call.sampling)
+
+
+def _last_rows(call: PipelineCall) -> list[int]:
+    """Return the rows whose hidden states the last node needs: those that it returns, and those that it checks."""
+    return sorted({*call.wanted, *call.sampled})
 
 
 _WAITING_BYTES_MAX = 256 << 20

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 from unittest.mock import Mock
@@ -19,13 +20,14 @@ from meshmoe.engine.pipeline.times import RouteTimes
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.native.library import SamplingTable
+from meshmoe.native.library import LayerTable, SamplingTable
 from meshmoe.network.transfers.calls import CallTable, pack_tensor
 from meshmoe.transport.emulation.links import open_impaired_transport
 from meshmoe.transport.messages import PipelineCall, PipelineFailed, PipelineReply
+from tests.model.gguf.gguf_variants import FIXTURES
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
-from tests.sharing.remote.pipelines import run_pipelines, slow
+from tests.sharing.remote.pipelines import fix_routes, run_pipelines, slow
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -62,12 +64,12 @@ def any_model(request, tmp_path_factory):
     return model_of(request.param, tmp_path_factory)
 
 
-def run(tmp_path, model, case, **settings):
+def run(tmp_path, model, case, share=0.3, **settings):
     """Run ``case(asker, holder, layers)``: the holder computes all layers for the asker, and has all experts."""
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
-            asker = await mesh.add("asker", model, 0.3, **settings)
+            asker = await mesh.add("asker", model, share, **settings)
             holder = await mesh.add("holder", model, 1.0)
             await mesh.settle()
             layers = asker.worker.model.config.num_hidden_layers
@@ -396,6 +398,41 @@ def test_what_is_not_an_answer_costs_time_and_no_token(tmp_path, model):
             assert calls == before + 1, f"{what}: it is left alone for a while then"
 
     run(tmp_path, model, case)
+
+
+@pytest.mark.parametrize(
+    ("is_quantized", "good_steps"),
+    [
+        pytest.param(True, 3, id="relayed, quantized head"),
+        pytest.param(True, 0, id="prefill, quantized head", marks=pytest.mark.slow),
+        pytest.param(False, 3, id="relayed", marks=pytest.mark.slow),
+    ],
+)
+def test_a_request_leaves_a_last_node_that_computes_nan(tmp_path, model, is_quantized, good_steps):
+    """Only its tokens come back, so the home node never sees the numbers."""
+    if is_quantized:
+        model = FIXTURES / "qwen3moe-Q4_K_M.gguf"
+    prompt = (5, 40, 41)
+    sampling = msgspec.structs.replace(SEEDED, logprobs=None, max_tokens=8, drafts=parse_draft_mode("off"))
+
+    async def case(asker, holder, layers):
+        (expected,) = await written_alone(model, [prompt], [sampling])
+        last_layer = (LayerTable * layers).from_address(holder.worker.engine.backend.residents.model.layers)[-1]
+        layers_call = asker.worker.engine.backend.direct.layers
+        steps = itertools.count()
+        not_numbers = torch.full((holder.worker.model.config.hidden_size,), torch.nan)
+
+        def damaging(*step):
+            if next(steps) == good_steps:
+                last_layer.post_norm = not_numbers.data_ptr()
+            return layers_call(*step)
+
+        asker.worker.engine.backend.direct.layers = damaging
+        fix_routes(asker, home_heads=())
+        assert await written(asker, prompt, sampling) == expected
+        assert asker.worker.serving.recent[-1].retries
+
+    run(tmp_path, model, case, share=1.0)
 
 
 HIDDEN = torch.zeros(2, 64)

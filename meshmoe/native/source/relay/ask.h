@@ -61,7 +61,7 @@ int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops
     }
     for (int i = 0; i < sampled; i++) {
         memcpy(b->tokens + i, answer + 4 * i, 4);
-        if (b->tokens[i] < NO_MEMORY_TO_SAMPLE || b->tokens[i] >= m->head.outputs) {
+        if (b->tokens[i] < 0 || b->tokens[i] >= m->head.outputs) {
             return 0;
         }
     }

@@ -145,9 +145,11 @@ static void send_on(Relay *r, const RelayStep *s, int first, const int32_t *toke
         memcpy(next, s->hops + 1, passed_bytes);
         next += passed_bytes;
     }
-    if (samples_here(s)) {
-        memcpy(next, tokens, 4 * (size_t)rows);
-        next += 4 * rows;
+    for (int i = 0; i < rows && samples_here(s); i++, next += 4) {
+        /* A quantized head turns NaN into zeros, so the token would not show it. */
+        const int is_finite = all_finite(F32, (const uint8_t *)between_layers(m, b, first + i), width);
+        const int32_t token = is_finite ? tokens[i] : LOGITS_NOT_FINITE;
+        memcpy(next, &token, 4);
     }
     for (int i = first; i < first + rows && (!last || s->outcome->wants_hidden); i++, next += row_bytes) {
         put_numbers(m->dtype, next, between_layers(m, b, i), width);

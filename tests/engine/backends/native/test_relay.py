@@ -184,7 +184,7 @@ def test_answers_that_do_not_fit_are_not_taken(ends):
         step = step_of(SequenceRows(7, 1, 2), samples=samples)
         return ends.asker.take_layers(ends.workspace, HOPS, step, content + np.array(times_s, np.float32).tobytes())
 
-    for tokens, is_valid in (([0, 5], True), ([-1, 5], True), ([-3, 5], False), ([0, 1 << 20], False), ([0], False)):
+    for tokens, is_valid in (([0, 5], True), ([-1, 5], False), ([0, -2], False), ([0, 1 << 20], False), ([0], False)):
         assert (take(np.array(tokens, np.int32).tobytes() + chosen(), samples=True) is not None) == is_valid
 
     assert take(rows(2) + chosen()) == ([2 * sizes.top_k] * 2, (0.5, 0.25))
