@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import meshmoe
+from meshmoe.chat.grammar.values import answer_grammar
 from meshmoe.chat.schema.normalize import normalize
-from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.client import AsyncMesh, Mesh, NoNodeError
 from meshmoe.core.errors import CapacityError, ConfigError, MeshmoeError, RequestError
 from tests.api.chatting import ChattingService

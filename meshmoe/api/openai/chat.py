@@ -51,7 +51,7 @@ from meshmoe.chat.chat_body import (
 )
 from meshmoe.chat.control_tokens import without_escapes
 from meshmoe.chat.errors import unsupported
-from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.grammar.turns import grammar, without_calls
 from meshmoe.chat.schema.shapes import Schema
 from meshmoe.chat.tools.model_formats import structural_tokens, tool_format_of
 from meshmoe.chat.tools.output_check import CheckedTool

@@ -21,11 +21,11 @@ from meshmoe.chat.fields import (
     JsonSchema,
     JsonSchemaFormat,
 )
+from meshmoe.chat.grammar.values import answer_grammar
 from meshmoe.chat.schema.normalize import SchemaError, normalize
 from meshmoe.chat.schema.shapes import Schema
 from meshmoe.chat.settings import Settings
 from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
-from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
 from meshmoe.engine.generation import SamplingParams

@@ -34,9 +34,9 @@ from llguidance.hf import from_tokenizer
 from numpy.typing import NDArray
 from torch import Tensor
 
+from meshmoe.chat.grammar.values import answer_grammar
 from meshmoe.chat.schema.normalize import SchemaError, normalize
 from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, GRAMMAR_RULES_MAX, compile_grammar
-from meshmoe.chat.value_grammar import answer_grammar
 from meshmoe.core.errors import OverloadedError, RequestError
 from meshmoe.core.system import system
 

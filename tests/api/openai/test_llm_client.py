@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from meshmoe.chat.grammar.values import answer_grammar
 from meshmoe.chat.schema.normalize import normalize
-from meshmoe.chat.value_grammar import answer_grammar
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

@@ -12,7 +12,7 @@ import pytest
 from llguidance import LLMatcher
 
 from meshmoe.chat.chat_body import FunctionTool
-from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.grammar.turns import grammar, without_calls
 from meshmoe.chat.schema.normalize import normalize
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.parser import MessageReader

@@ -15,7 +15,7 @@ import trio
 from transformers import AutoTokenizer
 
 from meshmoe.chat.chat_body import FunctionTool
-from meshmoe.chat.grammar import grammar
+from meshmoe.chat.grammar.turns import grammar
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.engine.sampling.grammar import Grammars
 from meshmoe.lab.models.tiny import byte_tokenizer

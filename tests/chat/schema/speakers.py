@@ -6,7 +6,7 @@ import numpy as np
 from llguidance import LLMatcher
 
 from meshmoe.chat.chat_body import FunctionTool
-from meshmoe.chat.grammar import grammar
+from meshmoe.chat.grammar.turns import grammar
 from meshmoe.chat.schema.normalize import normalize
 from meshmoe.chat.tools.compiling import compile_grammar
 from meshmoe.chat.tools.model_formats import tool_format_of

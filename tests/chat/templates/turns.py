@@ -14,7 +14,7 @@ from llguidance.hf import from_tokenizer
 
 from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
 from meshmoe.chat.chat_template import render_chat
-from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.grammar.turns import grammar, without_calls
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.parser import MessageReader
 from tests.chat.templates.calls import KEYS, TEXTS

@@ -20,14 +20,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from meshmoe.chat.argument_grammar import argument_grammar
 from meshmoe.chat.chat_body import FunctionTool
 from meshmoe.chat.errors import wrong
-from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of
+from meshmoe.chat.grammar.arguments import argument_grammar
+from meshmoe.chat.grammar.lark import ANY_TEXT, LarkWriter, literal, one_of
+from meshmoe.chat.grammar.values import ValueGrammar, answer_grammar
 from meshmoe.chat.schema.shapes import ANY_OBJECT, Schema
 from meshmoe.chat.tools.call_syntax import ToolCallFormat
 from meshmoe.chat.tools.compiling import GRAMMAR_BYTES_MAX, GRAMMAR_RULES_MAX
-from meshmoe.chat.value_grammar import ValueGrammar, answer_grammar
 
 _SPACES = r"/\s{1,16}/?"
 """Whitespace between the parts of a turn. Without a limit, a weak model could generate it forever."""

@@ -6,11 +6,11 @@ import json
 import re
 from collections.abc import Sequence
 
-from meshmoe.chat.lark import LarkWriter, literal, not_starting, one_of, without
+from meshmoe.chat.grammar.lark import LarkWriter, literal, not_starting, one_of, without
+from meshmoe.chat.grammar.values import Key, ValueGrammar
 from meshmoe.chat.schema.languages import ANYTHING, Language, LanguageError, is_empty, quoted
 from meshmoe.chat.schema.shapes import Array, Constants, Number, Object, Scalar, Schema, Shape, Text
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
-from meshmoe.chat.value_grammar import Key, ValueGrammar
 
 _NESTED_MAX = 4
 """How many levels of XML-like elements are expanded. A limit is needed because a schema may be recursive."""

@@ -13,7 +13,7 @@ from functools import reduce
 from itertools import takewhile
 from typing import NamedTuple
 
-from meshmoe.chat.lark import LarkWriter, literal, one_of
+from meshmoe.chat.grammar.lark import LarkWriter, literal, one_of
 from meshmoe.chat.schema.languages import ANYTHING, Language, complement, exactly, intersection, quoted
 from meshmoe.chat.schema.numbers import terminal_of
 from meshmoe.chat.schema.shapes import (
