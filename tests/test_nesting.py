@@ -18,6 +18,7 @@ from meshmoe.chat.chat_template import render_chat
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.go_templates import check_nesting, jinja_of
 from meshmoe.chat.formats.modelfile import parameters_of
+from meshmoe.chat.schema.normalize import normalize
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.parser import MessageReader
@@ -83,7 +84,8 @@ def arguments(depth, _):
 
 
 def answer(depth, _):
-    OutputCheck({"items": {"$ref": "#"}, "pattern": "a"}).finish("stop", lists(depth))
+    schema = normalize({"items": {"$ref": "#"}, "pattern": "a"}, is_strict=True)
+    OutputCheck(schema).finish("stop", lists(depth))
 
 
 def journal(depth, _):
