@@ -9,6 +9,7 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.tokenizer import load_tokenizer
 
 
 def message_of(directory: Path) -> str:
@@ -60,7 +61,9 @@ def test_a_value_that_transformers_does_not_know(copied):
 def test_a_file_in_a_code_page(copied):
     path = copied() / "chat_template.jinja"
     path.write_bytes("Größe".encode("cp1252"))
-    assert message_of(path.parent).startswith(f"{path} cannot be read: line 1 is not UTF-8 text")
+    with pytest.raises(CheckpointError) as caught:
+        load_tokenizer(path.parent)
+    assert str(caught.value).startswith(f"{path} cannot be read: line 1 is not UTF-8 text")
 
 
 def test_unknown_architecture(copied):

@@ -9,7 +9,7 @@ import trio
 
 from meshmoe.core.errors import JoinError, PeerError, cause
 from meshmoe.core.ids import NodeId
-from meshmoe.node import handshake
+from meshmoe.node import arrival, handshake
 from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring
@@ -31,9 +31,19 @@ async def refused(mesh, name, model, contact, **changes) -> str:
 
 
 async def unanswered(mesh, name, model, contact, **changes) -> str:
-    """Like `refused`, but give up early. Use it only where no answer can come, since a real one may be late."""
-    with patch.object(handshake, "ANSWER_TIMEOUT_S", 1.5):
-        return await refused(mesh, name, model, contact, **changes)
+    """Try to join where no answer can come, and give the warning with which the node goes on waiting."""
+    node = make_node(settings(mesh.directory, name, model, 0.5, peers=(contact,), **changes))
+    with patch.object(handshake, "ANSWER_TIMEOUT_S", 1.5), patch.object(arrival, "logger") as logger:
+
+        def warnings():
+            lines = (call.args[0] % call.args[1:] for call in logger.warning.call_args_list)
+            return [line for line in lines if line.endswith("this node keeps trying")]
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.run)
+            await until(warnings)
+            nursery.cancel_scope.cancel()
+        return warnings()[0]
 
 
 async def reason_of_end(node: Node) -> str:
