@@ -38,7 +38,10 @@ async def keys(request: Request) -> JsonResponse:
     last_keys = {table.person_of(record): record for record in table.records if not record.is_erased}
     chats = {record.id: await _chats_of(request, [person]) for person, record in last_keys.items()}
     listed = [replace(key_status(one), chats=chats.get(one.id, {})) for one in table.records]
-    return JsonResponse({"keys": listed, "chats_without_key": request.app.state.people.count_guest_chats()})
+    browsers = []
+    with suppress(RequestError):  # keys must be listed even if the chats cannot be read
+        browsers = await request.app.state.people.guests()
+    return JsonResponse({"keys": listed, "browsers": browsers})
 
 
 async def one_key(request: Request) -> JsonResponse:
@@ -56,13 +59,14 @@ async def one_key(request: Request) -> JsonResponse:
 async def revoked_chats(request: Request) -> JsonResponse:
     """Answer ``POST`` and ``DELETE /mesh/keys/{name}/chats``: pass on, or erase, what a name's revoked keys have.
 
-    The name ``anonymous`` means this node's chats that belong to no key, which pass to the owner. The answer may have
-    a ``warning``.
+    The name ``anonymous`` means this node's chats that belong to no key. Those of one ``?browser=`` pass to the owner.
+    The answer may have a ``warning``.
     """
     name = request.path_params["name"]
     people = request.app.state.people
     if name == ANONYMOUS.name:
-        warning = await (people.inherit_guests() if request.method == "POST" else people.erase_guests())
+        browser = request.query_params.get("browser", "")
+        warning = await (people.inherit_guest(browser) if request.method == "POST" else people.erase_guests())
     else:
         keeper = _keeper(request)
         await (keeper.inherit(name) if request.method == "POST" else keeper.erase(name))

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import logging
 
+import msgspec
 import trio
 
 from meshmoe.api.callers import OWNER
 from meshmoe.api.chats.keeper import ChatKeeper
+from meshmoe.api.chats.store import Account
 from meshmoe.core.durable import RETRY_S
 from meshmoe.core.errors import RequestError, should_log
 from meshmoe.network.key_directory import KeyDirectory
 
 log = logging.getLogger(__name__)
+
+
+class Guest(msgspec.Struct):
+    """A browser without a key: its account, the number of its chats, and the Unix time of its last message."""
+
+    id: str
+    chats: int
+    used_s: float
 
 
 class People:
@@ -58,14 +68,28 @@ class People:
                 await self._chats.erase(account)
         return await self._chats.tidy()
 
-    def count_guest_chats(self) -> int:
-        """Count the chats of browsers without a key, once the file is open."""
-        return sum(count for account, count in self._chats.counts.items() if _is_guest(account))
+    async def guests(self) -> list[Guest]:
+        """List the browsers without a key that have chats, the most recently used first."""
+        await self._chats.open()
+        counts = {account: count for account, count in self._chats.counts.items() if _is_guest(account)}
+        found = [
+            Guest(one, count, await self._chats.read_account(one, Account.used_s)) for one, count in counts.items()
+        ]
+        return sorted(found, key=lambda guest: -guest.used_s)
 
-    async def inherit_guests(self) -> str:
-        """Give the owner the chats of browsers without a key, whose storage may be lost. Returns any warning."""
-        for account in filter(_is_guest, await self._chats.accounts()):
-            await self._chats.adopt(OWNER.id, account)
+    async def inherit_guest(self, browser: str) -> str:
+        """Give the owner the chats of one browser without a key, whose storage may be lost. Returns any warning.
+
+        ``browser`` may be empty if there is only one. The others may be other people's, so their chats stay.
+        """
+        found = [guest.id for guest in await self.guests() if browser in ("", guest.id)]
+        if not found:
+            what = "no such browser has chats without a key: run `meshmoe key list`"
+            raise RequestError(what, code="not_found", http_status=404)
+        if len(found) > 1:
+            what = f"{len(found)} browsers without a key have chats: name one of `meshmoe key list` with --browser"
+            raise RequestError(what, param="browser", code="invalid_value")
+        await self._chats.adopt(OWNER.id, found[0])
         return await self._chats.tidy()
 
 

@@ -161,6 +161,15 @@ class Account:
             _require_damage(error)
         return secrets.token_hex(8)
 
+    def used_s(self) -> float:
+        """Return the Unix time of its last message, or 0 if that is unknown."""
+        query = "SELECT coalesce(max(CAST(used_s AS REAL)), 0) FROM chats WHERE account = ?"
+        try:
+            return float(self._execute(query, (self._account,)).fetchone()[0])
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+        return 0.0
+
     def titles(self) -> list[tuple[str, str]]:
         """List the id and the title of each chat, the latest first."""
         columns = "chat, ltrim(coalesce(title, '')), coalesce(CAST(used_s AS REAL), 0)"

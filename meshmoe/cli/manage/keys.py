@@ -20,9 +20,15 @@ from meshmoe.core.units import plural
 from meshmoe.mesh.admission.status import KeyStatus
 
 
+class _Browser(msgspec.Struct):
+    id: str
+    chats: int
+    used_s: float
+
+
 class _Listed(msgspec.Struct):
     keys: list[KeyStatus]
-    chats_without_key: int = 0
+    browsers: list[_Browser] = []
 
 
 @click.group()
@@ -74,9 +80,11 @@ def list_keys(as_json: bool, socket_path: Path) -> None:
         return
     listed = msgspec.json.decode(answer, type=_Listed)
     records = listed.keys
-    if listed.chats_without_key:
-        what = f"browsers without a key have {plural(listed.chats_without_key, 'chat')} on this node"
-        click.echo(addressed(f"{what}: `meshmoe key inherit anonymous` moves them to `meshmoe open`"), err=True)
+    for browser in listed.browsers:
+        used = time.strftime("%Y-%m-%d %H:%M", time.localtime(browser.used_s))
+        what = f"a browser without a key has {plural(browser.chats, 'chat')}, last used {used}"
+        command = f"meshmoe key inherit anonymous --browser {browser.id}"
+        click.echo(addressed(f"{what}: `{command}` moves them to `meshmoe open`"), err=True)
     if not records:
         click.echo(addressed("this mesh has no keys: create one with `meshmoe key new NAME`"))
     else:
@@ -99,12 +107,15 @@ def revoke(name: str, socket_path: Path) -> None:
 
 @key.command()
 @click.argument("name")
+@click.option("--browser", default="", metavar="ID", help="For `anonymous`: one of the browsers in `meshmoe key list`.")
 @socket_option
-def inherit(name: str, socket_path: Path) -> None:
-    """Give a key the chats and usage of its name's revoked key. `anonymous` gives you the chats without a key."""
-    _change_chats(socket_path, name, "POST")
+def inherit(name: str, browser: str, socket_path: Path) -> None:
+    """Give a key the chats and usage of its name's revoked key. `anonymous` gives you a keyless browser's chats."""
+    if browser and name != "anonymous":
+        raise ConfigError("--browser is only for the name anonymous: omit it")
+    _change_chats(socket_path, name, "POST", browser)
     if name == "anonymous":
-        click.echo(addressed("`meshmoe open` now shows the chats of the browsers without a key"))
+        click.echo(addressed("`meshmoe open` now shows the chats of that browser"))
     else:
         click.echo(f"{name} now has the chats of the revoked key")
 
@@ -125,8 +136,9 @@ def erase(name: str, yes: bool, socket_path: Path) -> None:
     click.echo(f"deleted {what}" + ("" if is_guests else "; a node that is off deletes its part when it returns"))
 
 
-def _change_chats(socket_path: Path, name: str, method: str) -> None:
-    answer = msgspec.json.decode(NodeClient(socket_path).post(f"{_path(name)}/chats", method=method))
+def _change_chats(socket_path: Path, name: str, method: str, browser: str = "") -> None:
+    query = f"?browser={quote(browser, safe='', errors='replace')}" if browser else ""
+    answer = msgspec.json.decode(NodeClient(socket_path).post(f"{_path(name)}/chats{query}", method=method))
     if warning := answer.get("warning"):
         click.echo(f"warning: {warning}", err=True)
 

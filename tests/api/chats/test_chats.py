@@ -14,6 +14,7 @@ from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.chats.records import Turn
 from meshmoe.api.chats.transcript import markdown_of
 from meshmoe.api.http.owner import OwnerAccess
+from meshmoe.state.paths import PAGE_KEYS_FILE
 from tests.api.chatting import ChattingService
 from tests.api.scripted import TEXT, ScriptedService
 from tests.api.serving import Served
@@ -102,6 +103,17 @@ def test_the_owner_can_recover_the_chats_of_a_browser_that_has_lost_its_storage(
         ask(served, browser, text="Orphaned")
         owner.post("/mesh/keys/anonymous/chats").raise_for_status()
         assert (titles(owner), titles(browser)) == (["Orphaned"], [])
+
+
+def test_recovering_one_browsers_chats_leaves_those_of_another(tmp_path):
+    with node(tmp_path) as (served, owner), guest(served) as mine, guest(served) as other:
+        ask(served, other, text="Not mine")
+        ask(served, mine, text="Orphaned")
+        assert "2 browsers" in owner.post("/mesh/keys/anonymous/chats").json()["error"]["message"]
+        assert owner.post("/mesh/keys/anonymous/chats?browser=owner").status_code == 404
+        lines = (tmp_path / PAGE_KEYS_FILE).read_text().splitlines()
+        owner.post(f"/mesh/keys/anonymous/chats?browser={lines[0].split()[2]}").raise_for_status()
+        assert (titles(owner), titles(other)) == (["Orphaned"], ["Not mine"])
 
 
 def test_a_guest_who_opens_the_owners_link_keeps_its_chats(tmp_path):

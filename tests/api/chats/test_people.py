@@ -50,6 +50,7 @@ async def test_the_keys_and_chats_of_an_earlier_release_open_whole(tmp_path):
         assert await titles(local, keys["anna"]) == ["anna", "anna's revoked"]
         assert await titles(local, (await local.put("/mesh/keys/carl")).json()["key"]) == ["carl's revoked"]
         assert files_with(tmp_path, b"a file of guest")
+        assert [browser["chats"] for browser in (await local.get("/mesh/keys")).json()["browsers"]] == [1]
         (await local.delete("/mesh/keys/anonymous/chats")).raise_for_status()
         assert not files_with(tmp_path, b"a file of guest")
         assert await titles(local) == ["owner"]
