@@ -71,7 +71,7 @@ def _understands(template: dict[str, Any], form: ToolCallFormat) -> bool:
         parser = ResponseParser(template, "")
         parser.feed(text)
         message, _ = parser.finalize()
-        ((name, arguments),) = calls_in(message["tool_calls"])
+        ((name, arguments),) = calls_in(message["tool_calls"], may_repeat=False)
         is_same_call = name == "probe" and "key" in json.loads(arguments)
     except Exception:  # a tokenizer's own template may raise anything
         return False
