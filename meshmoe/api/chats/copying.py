@@ -55,11 +55,30 @@ class ChatDigests(NamedTuple):
         revision: That of its head.
         whole: The digest of all its rows.
         parts: The digests of the rows that change only with their revision, by table, id and revision.
+        turns: The revision of each turn, by its id.
+        running: The ids of the turns whose answers have not ended. Such a turn may yet be taken back.
+        has_draft: Whether it has text or files that have not been sent.
     """
 
     revision: int
     whole: bytes
     parts: dict[tuple[str, int, int], bytes]
+    turns: dict[int, int]
+    running: frozenset[int]
+    has_draft: bool
+
+    def is_behind(self, other: ChatDigests) -> bool:
+        """Return whether another copy of the chat is newer, or has a turn that this one lacks."""
+        return self.revision < other.revision or not self.lacking_turns_of(other) <= other.running
+
+    def is_superseded_by(self, other: ChatDigests) -> bool:
+        """Return whether another copy is newer, and has all that people have written in this one."""
+        has_all = not other.lacking_turns_of(self) and not self.has_draft
+        return bool(self.turns) and self.revision < other.revision and has_all
+
+    def lacking_turns_of(self, other: ChatDigests) -> set[int]:
+        """Return the turns of another copy that this one lacks, or has in an older state."""
+        return {turn for turn, revision in other.turns.items() if self.turns.get(turn, -1) < revision}
 
 
 class _Chat(NamedTuple):
@@ -78,11 +97,16 @@ class StagedChats(NamedTuple):
     present: int
 
 
+def chats_file(state: Path) -> Path:
+    """Return where a node's chats really are. The user may have moved them to another disk, and left a link."""
+    return Path(os.path.realpath(state / CHATS_FILE))
+
+
 def save_chats(state: Path, backup: sqlite3.Connection, workspace: Path) -> tuple[Digests, Lineage]:
     """Copy a snapshot of a node's chats into an empty database, even while the node runs. Describes the snapshot."""
     backup.executescript(TABLES)
     chats: Digests = {}
-    with _snapshot(state / CHATS_FILE, workspace, "no backup was written") as source, backup:
+    with _snapshot(chats_file(state), workspace, "no backup was written") as source, backup:
         backup.execute("BEGIN")
         for key, chat in _chats(source):
             chats[key] = None if chat is None else chat.digests
@@ -99,14 +123,14 @@ def stage_chats(
     workspace: Path,
     heir_of: Callable[[str], str | None],
 ) -> StagedChats:
-    """Write a file that has a stopped node's chats, and those of a backup that it lacks.
+    """Write a file that has a stopped node's chats, and those of a backup that it lacks or has in an older state.
 
     Args:
         backup: The backup's database.
         saved: Its chats.
         lineage: That of the file from which it was made. The new file continues it.
         state: The node's state directory.
-        workspace: Where the file is written.
+        workspace: Where the file is written, on the disk of `chats_file`.
         heir_of: Returns the account for one of the backup, or None.
 
     Raises:
@@ -114,14 +138,14 @@ def stage_chats(
         OSError, sqlite3.Error: The new file cannot be written, or differs from what was written.
     """
     file = workspace / CHATS_FILE
-    with _snapshot(state / CHATS_FILE, workspace, "nothing was restored") as source:
+    with _snapshot(chats_file(state), workspace, "nothing was restored") as source:
         own = digests_of(source)
         was_intact = is_intact(source)
         os.close(system.open_to_write(file, 0o600))
         with closing(connect(file)) as copy:
             source.backup(copy)
     heirs = {key: (heir, key[1]) for key in saved if (heir := heir_of(key[0])) is not None}
-    new = {heir: key for key, heir in heirs.items() if heir not in own}
+    new = {heir: key for key, heir in heirs.items() if heir not in own or _is_outdated(own[heir], saved[key])}
     departed = sum(heirs.get(key) != key for key in saved)
     store = ChatStore(workspace)
     with closing(store.database):
@@ -140,10 +164,16 @@ def stage_chats(
     return StagedChats(file, added, sum(bool(chat_id) for _, chat_id in heirs) - added)
 
 
+def _is_outdated(own: ChatDigests | None, saved: ChatDigests | None) -> bool:
+    return own is not None and saved is not None and own.is_superseded_by(saved)
+
+
 def _add(backup: sqlite3.Connection, keys: dict[Key, Key], target: sqlite3.Connection) -> None:
     """Copy some chats of a backup. ``keys`` has their keys there by the new ones."""
     for heir, key in keys.items():
         if (chat := _read(backup, key)) is not None:
+            for table in ("chats", "turns", "files"):
+                target.execute(f"DELETE FROM {table} WHERE account = ? AND chat = ?", heir)
             _insert(target, heir, chat)
 
 
@@ -272,7 +302,11 @@ def _read(source: sqlite3.Connection, key: Key) -> _Chat | None:
                 parts[table, row_id, 0] = whole[-1]
             elif (turn := stored.turns.get(row_id)) and turn.note != INTERRUPTED:  # a running answer grows
                 parts[table, row_id, turn.revision] = whole[-1]
-    return _Chat(head, records, ChatDigests(stored.head.revision, xxh3_128_digest(b"".join(whole)), parts))
+    turns = {turn.id: turn.revision for turn in stored.turns.values()}
+    running = frozenset(turn.id for turn in stored.turns.values() if turn.note == INTERRUPTED)
+    has_draft = bool(stored.head.draft.text or stored.head.draft.files)
+    digests = ChatDigests(stored.head.revision, xxh3_128_digest(b"".join(whole)), parts, turns, running, has_draft)
+    return _Chat(head, records, digests)
 
 
 def _insert(target: sqlite3.Connection, key: Key, chat: _Chat) -> None:

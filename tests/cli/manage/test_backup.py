@@ -1,6 +1,8 @@
 """A backup of a running node gives each person the same chats on a new machine, with the same keys."""
 
 import lzma
+import os
+import re
 import shutil
 import sqlite3
 import stat
@@ -124,6 +126,24 @@ def test_a_backup_under_load_restores_everything_on_a_new_machine(tmp_path, mach
     found = trio.run(on_new_machine)
     assert before.items() <= found[0].items()
     assert all("one" in now and now.items() <= then.items() for now, then in zip(found, after, strict=True))
+
+
+@pytest.mark.slow
+def test_the_list_of_keys_names_the_command_that_recovers_a_browsers_chats(tmp_path, machine, invoke):
+    state = machine("old")
+    unpack_earlier_state(state)
+
+    async def command(*arguments):
+        return await trio.to_thread.run_sync(invoke, "key", *arguments)
+
+    async def main():
+        async with node_in(state, tmp_path / "m.sock") as local:
+            (browser,) = re.findall(r"inherit anonymous --browser ([\w-]+)", (await command("list")).stderr)
+            assert "only for the name anonymous" in (await command("inherit", "ben", "--browser", browser)).stderr
+            assert (await command("inherit", "anonymous", "--browser", browser)).exit_code == 0
+            assert (len(await chats_of(local, None)), (await command("list")).stderr) == (2, "")
+
+    trio.run(main)
 
 
 def test_a_backup_has_no_deleted_chat_and_restoring_overwrites_nothing(tmp_path, machine, invoke):
@@ -271,12 +291,84 @@ def test_a_backup_stays_until_what_the_machine_has_lost_is_restored(furnished, t
     refused = invoke("backup", *arguments)
     assert (refused.exit_code, words in refused.stderr) == (1, True), refused.stderr
     assert (tmp_path / "backup").read_bytes() == whole
-    if loss in ("an older file", "a bit"):
+    if loss == "a bit":
         with_store(furnished, delete, "rent")
     assert invoke("restore", *arguments).exit_code == 0
     assert with_store(furnished, texts_of, "rent")[1:] == ["We have agreed on 1500 euros.", "Really?"]
     with_store(furnished, delete, "rent")
     assert invoke("backup", *arguments).exit_code == 0
+
+
+def test_a_chat_that_has_gone_on_from_an_older_state_loses_no_message_on_either_side(furnished, tmp_path, invoke):
+    arguments = str(tmp_path / "backup"), "--state", str(furnished)
+    whole = (tmp_path / "backup").read_bytes()
+    shutil.copy(tmp_path / "older.sqlite", furnished / "chats.sqlite")
+    with_store(furnished, put, "rent", "The rent is high.", "We have agreed on 1500 euros.", "Since when?")
+    assert "export and delete #chat/rent" in invoke("backup", *arguments).stderr
+    assert (tmp_path / "backup").read_bytes() == whole
+    invoke("restore", *arguments)
+    assert with_store(furnished, texts_of, "rent")[-1] == "Since when?"
+
+
+def test_a_restore_keeps_the_draft_of_an_older_chat(furnished, tmp_path, invoke):
+    draft = edits.Change(draft=edits.DraftChange("unsent"))
+    with_store(furnished, lambda store: store.write("owner", lambda one: edits.change(one.chat("rent"), draft)))
+    shutil.copyfile(furnished / "chats.sqlite", tmp_path / "older.sqlite")
+    with_store(furnished, put, "rent", "Another beginning.")
+    invoke("backup", str(tmp_path / "backup"))
+    shutil.copy(tmp_path / "older.sqlite", furnished / "chats.sqlite")
+    assert invoke("restore", str(tmp_path / "backup")).stdout.startswith("restored 0 keys, 0 chats")
+
+
+def test_an_answer_that_is_being_continued_is_no_loss(furnished, tmp_path, invoke):
+    def go_on(account):
+        chat = account.chat("rent")
+        edits.begin_answer(chat, edits.Question("continue", chat.head.last))
+
+    with_store(furnished, lambda store: store.write("owner", go_on))
+    assert invoke("backup", str(tmp_path / "backup")).exit_code == 0
+
+
+def test_a_new_chat_may_have_the_id_of_a_deleted_one(furnished, tmp_path, invoke):
+    with_store(furnished, delete, "rent")
+    with_store(furnished, put, "rent", "Something else.")
+    assert invoke("backup", str(tmp_path / "backup")).exit_code == 0
+
+
+@pytest.mark.parametrize("prepare", [Path.touch, lambda path: path.symlink_to("drive")], ids=["empty", "link"])
+def test_a_path_that_holds_nothing_gets_a_backup(furnished, tmp_path, invoke, prepare):
+    prepare(tmp_path / "next")
+    assert invoke("backup", str(tmp_path / "next")).exit_code == 0
+    with opened_backup(tmp_path / "next") as written:
+        assert ("owner", "rent") in written.chats
+
+
+def test_chats_that_were_moved_to_another_disk_are_restored_there(furnished, tmp_path, invoke):
+    (tmp_path / "disk").mkdir()
+    moved = (furnished / "chats.sqlite").rename(tmp_path / "disk/mine.sqlite")
+    (furnished / "chats.sqlite").symlink_to(moved)
+    with_store(furnished, delete, "rent")
+    assert invoke("restore", str(tmp_path / "backup")).stdout.startswith("restored 0 keys, 1 chat,")
+    assert ((furnished / "chats.sqlite").is_symlink(), b"1500 euros" in moved.read_bytes()) == (True, True)
+
+
+def test_a_log_that_has_outlived_its_file_is_not_replayed_into_restored_chats(furnished, tmp_path, invoke):
+    with closing(sqlite3.connect(furnished / "chats.sqlite")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM chats")
+        with_store(furnished, put, "stale", "only in the log")
+        log = (furnished / "chats.sqlite-wal").read_bytes()
+    (furnished / "chats.sqlite").unlink()
+    for suffix in ("-wal", "-journal"):
+        (furnished / f"chats.sqlite{suffix}").write_bytes(log)
+    assert invoke("restore", str(tmp_path / "backup")).exit_code == 0
+    assert [len(with_store(furnished, texts_of, chat_id)) for chat_id in ("rent", "stale")] == [3, 0]
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="no named pipes here")
+def test_a_key_in_a_named_pipe_does_not_hold_up_a_backup(tmp_path, machine, invoke):
+    machine("old", f"api-key-file = '{tmp_path / 'pipe'}'\n").mkdir(parents=True)
+    os.mkfifo(tmp_path / "pipe")
+    assert "is not in the backup" in invoke("backup", str(tmp_path / "backup")).stderr
 
 
 def test_what_people_delete_leaves_the_backup(furnished, tmp_path, invoke):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from meshmoe.api.chats.copying import Digests, stage_chats
+from meshmoe.api.chats.copying import Digests, chats_file, stage_chats
 from meshmoe.api.chats.database import UnavailableError, side_files
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
@@ -28,8 +28,8 @@ from meshmoe.cli.manage.backup.file import (
     workspace_for,
     write_backup,
 )
-from meshmoe.cli.manage.backup.losses import damaged_chats, losses
-from meshmoe.cli.manage.backup.settings import Machine, named_files, restored_settings
+from meshmoe.cli.manage.backup.losses import damaged_chats, diverged_chats, losses
+from meshmoe.cli.manage.backup.settings import Machine, has_content, named_files, restored_settings
 from meshmoe.cli.options import PATH, socket_option
 from meshmoe.cli.starting.api_key import holds_api_key, kept_key_path
 from meshmoe.cli.starting.own_mesh import usual_state
@@ -39,11 +39,11 @@ from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import plural
 from meshmoe.mesh.admission.api_keys import KeyTable
-from meshmoe.state.paths import CHATS_FILE, is_running, own_state
+from meshmoe.state.paths import is_running, own_state
 from meshmoe.state.replacing import replace_together
 from meshmoe.state.security import with_api_keys
 
-_WORKSPACE = ".restoring"
+_WORKSPACE = ".meshmoe-restoring"
 
 _state_option = click.option("--state", type=PATH, metavar="DIR", help="The node's state directory.")
 
@@ -60,12 +60,13 @@ def backup(file: Path, state: Path | None, socket_path: Path) -> None:
     state = state or _running_state(socket_path) or usual_state(socket_path)
     if not state.is_dir():
         raise ConfigError(f"there is no state directory {state}: give the node's with --state")
-    if os.path.lexists(file) and not is_backup(file):
-        raise ConfigError(f"{file} exists, and is not a backup: give another file")
     target = Path(os.path.realpath(file))
+    if has_content(file) and not is_backup(file):
+        problem = "is not a backup" if os.access(file, os.R_OK) else "cannot be read"
+        raise ConfigError(f"{file} exists, and {problem}: give another file")
     with _explained("no backup was written", file), workspace_for(target) as workspace:
         saved, chats = write_backup(workspace / "backup", state)
-        if target.exists():
+        if has_content(target):
             _make_way(target, state, saved, chats)
         system.replace(workspace / "backup", target)
         system.sync_directory(target.parent)
@@ -100,6 +101,10 @@ def _require_no_loss(earlier: Backup, file: Path, state: Path, saved: Saved, cha
         what = f"{state} has {plural(len(damaged), 'damaged chat')}, which {file} may still have whole"
         remedy = f"delete #chat/{damaged[0]} on the page and run {restore_it}, or give another file"
         raise MeshmoeError(f"{what}, so that backup is unchanged: {remedy}")
+    if diverged := diverged_chats(earlier.chats, chats):
+        what = f"{state} has {plural(len(diverged), 'chat')} with changes of its own, but without some that {file} has"
+        remedy = f"give another file, or export and delete #chat/{diverged[0]} on the page and run {restore_it}"
+        raise MeshmoeError(f"{what}, so that backup is unchanged: {remedy}")
     if lost := losses(earlier, saved, chats):
         what = f"{state} has lost {in_words(lost)}"
     elif _is_empty(saved, chats) and not _is_empty(earlier.saved, earlier.chats):
@@ -133,8 +138,9 @@ def restore(file: Path, state: Path | None, socket_path: Path) -> None:
     if running is not None or is_running(state):
         raise MeshmoeError(f"the node in {state} is running: stop it with `meshmoe leave` first")
     with opened_backup(file) as opened, own_state(state, socket_path), _explained("nothing was restored", state):
-        workspace = state / _WORKSPACE
+        workspace = chats_file(state).with_name(_WORKSPACE)
         shutil.rmtree(workspace, ignore_errors=True)
+        workspace.parent.stat()  # a link may lead to a disk that is not mounted
         system.make_private_directory(workspace)
         try:
             report = _restore(opened, state, workspace)
@@ -155,7 +161,8 @@ def _restore(opened: Backup, state: Path, workspace: Path) -> list[str]:
     settings = restored_settings(saved.settings, saved.files, saved.api_key, machine)
     files = keys.files | terminal_chats | presets | settings.files
     files |= contents.with_guests(state, saved.guests) | contents.with_usage(state, saved.usage)
-    replace_together({**files, state / CHATS_FILE: chats.file}, deleted=side_files(state / CHATS_FILE))
+    place = chats_file(state)
+    replace_together({**files, place: chats.file}, deleted=side_files(place))
     summary = _summary(keys.added, chats.added + len(terminal_chats), len(presets), settings.count)
     report = [f"restored {summary}, for the node in {state}"]
     if chats.present:

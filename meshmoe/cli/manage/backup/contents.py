@@ -12,7 +12,7 @@ import msgspec
 from meshmoe.api.callers import OWNER
 from meshmoe.api.chats.database import Lineage
 from meshmoe.cli.chat.files import chats_dir
-from meshmoe.cli.manage.backup.settings import named_files
+from meshmoe.cli.manage.backup.settings import content_of, named_files
 from meshmoe.cli.starting.api_key import portable_api_key
 from meshmoe.core.files import settings_path, settings_text
 from meshmoe.core.system import system
@@ -58,10 +58,8 @@ class Saved(msgspec.Struct):
 def collect(state: Path, lineage: Lineage) -> Saved:
     """Read all that a backup holds besides the page's chats. Raises `MeshmoeError` and `OSError`."""
     settings = settings_text(settings_path())
-    files = {}
-    for key, path in named_files(settings).items():
-        with suppress(OSError):  # the command reports what is missing
-            files[key] = path.read_bytes()
+    contents = {key: content_of(path) for key, path in named_files(settings).items()}
+    files = {key: content for key, content in contents.items() if content is not None}  # the command reports the rest
     return Saved(
         created_s=int(time.time()),
         keys=api_keys_of(state),

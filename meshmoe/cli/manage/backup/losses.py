@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from meshmoe.api.chats.copying import ChatDigests, Digests
+from meshmoe.api.chats.copying import ChatDigests, Digests, Key
 from meshmoe.api.chats.database import Lineage
 from meshmoe.cli.chat.files import SavedChat, chats_dir
 from meshmoe.cli.manage.backup.contents import Saved
@@ -48,13 +48,30 @@ def _has_decayed(before: ChatDigests | None, now: ChatDigests) -> bool:
     return before is not None and any(now.parts.get(part, digest) != digest for part, digest in before.parts.items())
 
 
+def diverged_chats(earlier: Digests, chats: Digests) -> list[str]:
+    """List the ids of the chats that lack something of a backup's copy, and that a restore would not replace."""
+    pairs = _in_common(earlier, chats).items()
+    return [key[1] for key, (then, now) in pairs if now.is_behind(then) and not now.is_superseded_by(then)]
+
+
+def _in_common(earlier: Digests, chats: Digests) -> dict[Key, tuple[ChatDigests, ChatDigests]]:
+    """Pair the copies of each chat. After a deletion, the page gives the same id to a chat with other turns."""
+    pairs = {}
+    for key, then in earlier.items():
+        if not key[1] or then is None or (now := chats.get(key)) is None:
+            continue
+        if not then.turns or then.turns.keys() & now.turns.keys():
+            pairs[key] = then, now
+    return pairs
+
+
 def _lost_chats(earlier: Digests, then: Lineage, chats: Digests, now: Lineage) -> int:
     """Count the chats that have gone back to an older state, and those that are gone beyond the file's deletions."""
-    before = {key: digests for key, digests in earlier.items() if key[1] and digests is not None}
-    gone = len(before.keys() - chats.keys())
-    older = sum((found := chats.get(key)) is not None and found.revision < one.revision for key, one in before.items())
+    pairs = _in_common(earlier, chats)
+    gone = sum(bool(key[1]) and digests is not None for key, digests in earlier.items()) - len(pairs)
+    older = sum(found.is_superseded_by(one) for one, found in pairs.values())
     if not then.id:  # Earlier releases did not count deletions, so only a chat in common shows the same file.
-        return older if gone < len(before) else gone
+        return older if pairs else gone
     deletions = max(0, now.deletions - then.deletions) if now.id == then.id else 0
     return older + max(0, gone - deletions)
 

@@ -9,6 +9,7 @@ import json
 import os
 import secrets
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -41,6 +42,21 @@ def named_files(settings: str) -> dict[str, Path]:
     values = {setting.key: setting.value for setting in parse_settings(settings) if setting.key in _NAMING_FILES}
     paths = {key: at_home(value) for key, value in values.items() if isinstance(value, str)}
     return {key: path for key, path in paths.items() if path.is_absolute()}
+
+
+def has_content(path: Path) -> bool:
+    """Return whether something would be lost if a path were replaced. `mktemp` and a power cut leave empty files."""
+    with suppress(OSError):
+        return path.stat().st_size > 0 or not path.is_file()
+    return False
+
+
+def content_of(path: Path) -> bytes | None:
+    """Read a file that a setting names. Returns None if that fails, or if it is a pipe, which may never end."""
+    with suppress(OSError):
+        if path.is_file():
+            return path.read_bytes()
+    return None
 
 
 @dataclass
@@ -126,11 +142,11 @@ def _places_for(files: Mapping[str, bytes], own_text: str, text: str, own: Mappi
     own_paths = named_files(own_text)
     places = {}
     for key, path in named_files(text).items():
-        if not files.get(key) or (path.is_file() and path.stat().st_size):
+        if not files.get(key) or content_of(path):
             continue
         if key not in own:
             places[key] = restored_dir() / f"{key}{path.suffix}"
-        elif own_paths.get(key) == path:
+        elif own_paths.get(key) == path and not has_content(path):
             places[key] = path
     return places
 
