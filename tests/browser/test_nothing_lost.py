@@ -187,6 +187,26 @@ def test_a_draft_and_its_files_belong_to_their_chat(url, opened):
     expect(page.locator("#shown")).to_have_text("kept.txt ×")
 
 
+def test_what_is_typed_during_a_first_answer_outlasts_a_reload_and_an_edit_keeps_its_file(url, opened, service):
+    page = opened(url)
+    service.mood = "waits later"
+    attach(page, "sent.txt", b"sent")
+    send(page, "first")
+    expect(page.locator("#stop")).to_be_visible()
+    attach(page, "next.txt", b"next")
+    expect(page.locator("#shown")).to_have_text("next.txt ×")
+    page.locator("#prompt").fill("typed meanwhile")
+    page.reload()
+    service.mood = "answers"
+    expect(page.locator(".after")).to_contain_text("tokens/s")
+    expect(page.locator(".theirs")).to_contain_text("a1 b1.")
+    expect(page.locator("#prompt")).to_have_value("typed meanwhile")
+    expect(page.locator("#shown")).to_have_text("next.txt ×")
+    edit(page, 0, "second")
+    expect(page.locator(".said")).to_have_text(["second"])
+    expect(page.locator(".file summary")).to_have_text(["sent.txt"])
+
+
 def test_the_page_says_what_the_node_does_before_the_first_token(url, opened, service, monkeypatch):
     async def select_after_loading(*arguments):
         while is_loading:
