@@ -103,16 +103,6 @@ class ModelSource:
         """The digest of the mesh's vision encoder, as this node passes it on. None if it knows of none."""
         return self.mesh_encoder_digest or self.encoder_digest or None
 
-    @property
-    def encoder_mismatch(self) -> str:
-        """Why this node must refuse images, if its vision encoder is not the mesh's. Otherwise it is empty."""
-        if not self.encoder_digest or self.mesh_encoder_digest in ("", self.encoder_digest):
-            return ""
-        return (
-            "this node's vision encoder differs from the mesh's: send images to another node, or give this one the "
-            "same revision of the model and restart it"
-        )
-
 
 async def _read_headers(directory: Path, cache_dir: Path) -> Checkpoint:
     return await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))

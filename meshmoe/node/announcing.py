@@ -94,6 +94,7 @@ def announce(
         memory=worker.memory.offer if worker is not None else None,
         gpu_miss_percent=worker.rates.gpu_misses.miss_percent if worker is not None else 100,
         cpu_kind=worker.rates.cpu_kind if worker is not None else "",
+        encoder_digest=source.announced_encoder_digest if source is not None else None,
     )
     network.gossip.publish(info)
     if worker is None:

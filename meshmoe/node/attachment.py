@@ -30,6 +30,7 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.served_model import ServedModel, switching_error, usable_context
+from meshmoe.node.serving.encoder_vote import encoder_mismatch
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.node.switch.handing_over import HandOver
@@ -328,6 +329,9 @@ class _MeshLoader:
 
     async def fetch_encoder(self, place: Path) -> None:
         await fetch_encoder(self._network, place)
+
+    def image_refusal(self, source: ModelSource) -> str:
+        return encoder_mismatch(source, (view.info for view in self._network.peers.serving().values() if view.info))
 
     @asynccontextmanager
     async def hold_experts(self, plan: EnginePlan, opened: OpenEngine, model: ServedModel) -> AsyncIterator[None]:

@@ -190,8 +190,8 @@ class EnginePlan:
         """Attach a guard against damaged weights to the engine. Only the shared model has ``gossip``."""
         return DamageGuard(engine, self.files, self.settings.state_dir, self.source.manifest.model_digest, gossip)
 
-    def vision(self, fetch: Callable[[Path], Awaitable[None]]) -> VisionService:
-        """Create the service that encodes images. ``fetch`` gets an encoder that this node lacks. Blocks."""
+    def vision(self, fetch: Callable[[Path], Awaitable[None]], refusal: Callable[[], str]) -> VisionService:
+        """Create the service that encodes images. See `VisionService` for the arguments. Blocks."""
         settings = self.settings
         return VisionService(
             self.source.source,
@@ -202,7 +202,7 @@ class EnginePlan:
             settings.image_tokens,
             threads=max(settings.threads, settings.threads_max),
             gpus=encoder_gpus(settings.device),
-            refusal=self.source.encoder_mismatch,
+            refusal=refusal,
         )
 
 

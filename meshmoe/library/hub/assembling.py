@@ -77,7 +77,9 @@ def _keep_encoder(heads: Checkpoint, place: Path, work: Path) -> str:
                 converted = encoder_directory(mmproj, heads)
             shutil.rmtree(place, ignore_errors=True)
             shutil.move(converted, place)
-            return mmproj_digest(heads, work).hex()
+            digest = mmproj_digest(heads, work).hex()
+            expect_digest(place, digest)
+            return digest
     except CheckpointError as error:
         logger.warning("the model will take no images: %s", error)
     return ""

@@ -137,6 +137,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     The default is the cost model's upper limit."""
     cpu_kind: ShortText = ""
     """Its CPU's model and its number of compute threads, to recognize identical machines by; empty if unknown."""
+    encoder_digest: Digest | None = None
+    """The vision encoder that it takes for the mesh's (`meshmoe.node.serving.encoder_vote`)."""
 
     def with_speeds_of(self, other: NodeInfo) -> NodeInfo:
         """Return it with another entry's measurements."""

@@ -257,6 +257,9 @@ class _LoneLoader:
     async def fetch_encoder(self, place: Path) -> None:
         await _never_fetched()
 
+    def image_refusal(self, source: ModelSource) -> str:
+        return ""
+
     @asynccontextmanager
     async def hold_experts(self, plan: EnginePlan, opened: OpenEngine, model: ServedModel) -> AsyncIterator[None]:
         runner = self._runner

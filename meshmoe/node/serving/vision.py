@@ -83,7 +83,6 @@ class VisionService:
     """Preprocesses and encodes images in threads, one at a time. Call its methods from the trio thread.
 
     Attributes:
-        unsupported_reason: Why this node cannot take images. Empty if it can.
         kept: The disk cache, if there is one.
         places: The URL prefixes below which requests may refer to images.
     """
@@ -99,13 +98,13 @@ class VisionService:
         *,
         threads: int | None = None,
         gpus: GpuSource | None = None,
-        refusal: str = "",
+        refusal: Callable[[], str] = str,
     ) -> None:
         """Create the service without loading the encoder.
 
         ``fetch`` gets the encoder from a peer, for a node without the model's files. If the node has a disk KV cache
-        (``kept``), encoded images are cached on disk too. A ``refusal`` is a reason to take no images at all. For
-        ``tokens_max``, ``threads`` and ``gpus``, see `VisionEncoder`.
+        (``kept``), encoded images are cached on disk too. ``refusal`` returns any reason to take no images for now.
+        For ``tokens_max``, ``threads`` and ``gpus``, see `VisionEncoder`.
         """
         self._source = source
         self._fetch = fetch
@@ -120,14 +119,12 @@ class VisionService:
         """Whether a store has a GGUF model's encoder, because this node has begun the mesh's download."""
         try:
             self._mmproj = find_mmproj(source) if isinstance(source, Checkpoint) else None
-            self.unsupported_reason = "" if self._mmproj or self._is_converted else unsupported_reason(source)
+            self._unsupported = "" if self._mmproj or self._is_converted else unsupported_reason(source)
         except CheckpointError as error:
-            self.unsupported_reason = str(error)
-        if refusal:
-            logger.warning("%s", refusal)
-            self.unsupported_reason = refusal
-        if not self.unsupported_reason and model.native is None:
-            self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
+            self._unsupported = str(error)
+        self._refusal = refusal
+        if not self._unsupported and model.native is None:
+            self._unsupported = "images are not supported when the model runs on the transformers backend"
         self._encoder: VisionEncoder | None = None
         self._used_s = 0.0
         self._working_bytes = 0
@@ -163,13 +160,22 @@ class VisionService:
         return self.weight_bytes + sum(look.size_bytes for look in self._looks.values())
 
     @property
+    def unsupported_reason(self) -> str:
+        """Why this node cannot take images now. It is empty if it can."""
+        return self._unsupported or self._refusal()
+
+    @property
     def backend(self) -> str:
         """See `VisionEncoder.backend`. It is empty at first."""
         return "" if self._encoder is None else self._encoder.backend
 
     async def run(self) -> None:
         """Free the memory of the encoder and of images whenever it is unused, until cancelled."""
-        while not self.unsupported_reason:
+        logged = ""
+        while not self._unsupported:
+            if (refusal := self._refusal()) and refusal != logged:
+                logger.warning("%s", refusal)
+            logged = refusal
             await trio.sleep(_CHECK_S)
             async with self._looking:
                 # The thread of a cancelled request keeps its token until it has stopped.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -13,6 +14,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.loading.closing import close_loaded
+from meshmoe.loading.source import ModelSource
 from meshmoe.memory.division import context_loss, usable_offer
 from meshmoe.memory.lone import resident_bytes, wanted_ram_bytes
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
@@ -40,6 +42,9 @@ class Loader(Protocol):
     async def fetch_encoder(self, place: Path) -> None:
         """Get a vision encoder that this node lacks."""
 
+    def image_refusal(self, source: ModelSource) -> str:
+        """Return any reason to take no images for now, although the model could."""
+
     def hold_experts(
         self, plan: EnginePlan, opened: OpenEngine, model: ServedModel
     ) -> AbstractAsyncContextManager[None]:
@@ -64,7 +69,8 @@ async def open_generator(runner: Runner, loader: Loader) -> AsyncIterator[Served
             opened = await stack.enter_async_context(plan.open())
             engine = opened.engine
             runner.kv_cache = await loader.size_kv_cache(plan, engine)
-        vision = await trio.to_thread.run_sync(plan.vision, loader.fetch_encoder)
+        refusal = partial(loader.image_refusal, plan.source)
+        vision = await trio.to_thread.run_sync(plan.vision, loader.fetch_encoder, refusal)
         stack.push_async_callback(vision.close)
         serving = Serving(engine, vision, runner.account)
         model = ServedModel(runner.key.name, engine, serving, plan.settings)

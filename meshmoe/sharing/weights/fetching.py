@@ -120,10 +120,10 @@ def _with_encoder_digest(model: ModelSource, digest: str | None) -> ModelSource:
     A node with the model's own files keeps the encoder in them, and refuses images if that is another one.
     """
     model = replace(model, mesh_encoder_digest=digest or "")
-    if model.store is None or model.source.layout.gguf is not None:  # peers do not send a GGUF model's encoder
+    if model.store is None:
         return model
     place = model.source.directory / ENCODER
-    if digest is not None:
+    if digest is not None and model.source.layout.gguf is None:  # peers do not send a GGUF model's encoder
         expect_digest(place, digest)
     return replace(model, encoder_digest=expected_digest(place))
 

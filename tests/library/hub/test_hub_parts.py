@@ -14,6 +14,7 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from meshmoe.core.checksums import is_intact
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj, mmproj_digest
@@ -32,6 +33,7 @@ from meshmoe.library.removal import remove_model
 from meshmoe.mesh.switching.records import FileDigests, ModelRef
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import find_mtp
+from meshmoe.model.store.encoder_unit import expected_digest
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName, digest_of
 from meshmoe.network.transfers.hub_units import HubUnits
@@ -221,8 +223,10 @@ def test_the_vision_encoder_comes_along(hub: Hub, tmp_path: Path) -> None:
     publish(hub, tmp_path / "gguf", SMOLVLM, MMPROJ)
     whole = Checkpoint.open(hub.directory)
     converted = encoder_directory(find_mmproj(whole), whole) / "model.safetensors"
-    assert (in_parts(tmp_path).directory / "tower" / "model.safetensors").read_bytes() == converted.read_bytes()
+    tower = in_parts(tmp_path).directory / "tower"
+    assert (tower / "model.safetensors").read_bytes() == converted.read_bytes()
     assert (tmp_path / "encoder digest").read_text() == mmproj_digest(whole, tmp_path).hex() != ""
+    assert (expected_digest(tower), is_intact(tower)) == (mmproj_digest(whole, tmp_path).hex(), True)
 
 
 def test_broken_answers_and_expired_addresses_are_retried_without_the_key(

@@ -36,13 +36,14 @@ from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, PromptImage, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.loading.source import open_checkpoint
+from meshmoe.loading.source import ModelSource, open_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.serving.account import MemoryAccount
+from meshmoe.node.serving.encoder_vote import encoder_mismatch
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.sharing.weights.fetching import fetch_model
@@ -375,6 +376,9 @@ def test_a_node_with_another_encoder_than_the_meshs_takes_no_images(whole, retra
     async def main() -> list[str]:
         async with open_test_mesh(tmp_path) as mesh:
             nodes = [await mesh.add(name, path, 1.0) for name, path in {"a": first, "b": other, "c": first}.items()]
+            await mesh.remove(nodes[1])
+            nodes[1] = await mesh.add("b", other, 1.0, peers=())  # without a welcome, as after a reboot
+            await mesh.settle()
             clients = [await client_of(node, mesh) for node in nodes]
             url = f"data:image/png;base64,{base64.b64encode(_image()).decode()}"
             message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}
@@ -384,6 +388,20 @@ def test_a_node_with_another_encoder_than_the_meshs_takes_no_images(whole, retra
     answers = trio.run(main)
     assert ["choices" in answer for answer in answers] == [True, False, True], answers
     assert "vision encoder differs from the mesh's" in answers[1]
+
+
+@given(st.lists(st.sampled_from("abc"), min_size=1, max_size=5))
+@example(["b", "a"])
+def test_nodes_that_have_started_alone_agree_on_one_encoder(digests) -> None:
+    manifest = SimpleNamespace(model_digest="model")
+    nodes = [ModelSource(None, manifest, "name", whole=True, encoder_digest=digest) for digest in digests]
+    infos = [SimpleNamespace(model_digest="model", encoder_digest=node.announced_encoder_digest) for node in nodes]
+    other_model = [SimpleNamespace(model_digest="other", encoder_digest="0")] * 9
+    peers = [infos[:at] + infos[at + 1 :] + other_model for at in range(len(nodes))]
+    (answering,) = {
+        node.encoder_digest for node, seen in zip(nodes, peers, strict=True) if not encoder_mismatch(node, seen)
+    }
+    assert digests.count(answering) == max(map(digests.count, digests))
 
 
 def test_cached_rows_of_another_encoder_are_not_used(whole: Checkpoint, retrained: Checkpoint, tmp_path: Path) -> None:
