@@ -99,6 +99,9 @@ UNSUPPORTED_DRAFTERS = ("dflash", "dspark", "eagle3")
 
 _FREQUENCIES = "rope_freqs.weight"
 
+_QUERY_SCALE = "blk.0.attn_q_norm.weight"
+"""The norm in whose weights the converter stores Muse Glimmer's ``qk_scale_factor``."""
+
 _NOTHING = ("rope_scaling", "q_lora_rank")
 """Configuration keys for which null differs from absent."""
 
@@ -201,7 +204,10 @@ class GgufFiles(TensorFiles):
     @property
     def config_places(self) -> list[TensorPlace]:
         """The small tensors that `write_config` reads. They can be anywhere in the files."""
-        return [place for name, place in self.places.items() if name.startswith(("rope_freqs.", "rope_factors_"))]
+        starts = ["rope_freqs.", "rope_factors_"]
+        if self.metadata.get("general.architecture") == "muse-glimmer":
+            starts.append(_QUERY_SCALE)
+        return [place for name, place in self.places.items() if name.startswith(tuple(starts))]
 
     def with_vocabulary(self) -> GgufFiles:
         """Return these files with all of their metadata, which may mean opening them again."""
@@ -361,8 +367,8 @@ def write_config(files: GgufFiles, directory: Path) -> Metadata:
     try:
         config = config_of(data, str(first))
         _scale_frequencies(files, config)
-        if config["model_type"] == "muse_glimmer_text":  # the converter stores this factor as a norm's weights
-            config["qk_scale_factor"] = _factors(files, "blk.0.attn_q_norm.weight")[0]
+        if config["model_type"] == "muse_glimmer_text":
+            config["qk_scale_factor"] = _factors(files, _QUERY_SCALE)[0]
     except (KeyError, TypeError, ValueError, ZeroDivisionError, IndexError) as error:
         raise CheckpointError(f"{first}: its metadata is incomplete ({error}); download it again") from error
     _put(directory / "config.json", config)
