@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshmoe.model.gguf.families import GgufFamily, delta_net, gemma4, lfm2
+from meshmoe.model.gguf.families import QWEN4_NAMES, GgufFamily, delta_net, gemma4, lfm2, qwen4
 from meshmoe.model.gguf.metadata import Metadata, alternating, head_dim, rope_scaling, rotary_share, sliding
 
 ROTARY_HALVES = "gguf_rotary_halves"
@@ -17,6 +17,7 @@ _DELTA = "linear_conv_kernel_dim linear_num_key_heads linear_key_head_dim linear
 
 NAMES = {
     "qwen35": _DELTA,
+    "qwen4exp": f"{_DELTA} {QWEN4_NAMES}",
     "gemma2": "sliding_window final_logit_softcapping",
     "gemma3": "sliding_window final_logit_softcapping",
     "gemma4": "sliding_window final_logit_softcapping",
@@ -163,6 +164,7 @@ FAMILIES = {
     "qwen3": GgufFamily(("qwen3",), "Qwen3ForCausalLM", _plain, "qwen2"),
     "qwen3vl": GgufFamily(("qwen3_vl_text",), "Qwen3VLForConditionalGeneration", _plain, "qwen2"),
     "qwen35": GgufFamily(("qwen3_5_text",), "Qwen3_5ForCausalLM", delta_net, "qwen2"),
+    "qwen4exp": GgufFamily(("qwen4_text",), "Qwen4ForCausalLM", qwen4, "qwen2"),
     "gemma": GgufFamily(("gemma",), "GemmaForCausalLM", lambda _: {}, "gpt-2"),
     "gemma2": GgufFamily(("gemma2",), "Gemma2ForCausalLM", _gemma2, "gpt-2"),
     "gemma3": GgufFamily(("gemma3_text",), "Gemma3ForCausalLM", _gemma3, "gpt-2"),

@@ -87,6 +87,7 @@ _DELTA = (
     "num_experts moe_intermediate_size shared_expert_intermediate_size linear_conv_kernel_dim linear_num_key_heads "
     "linear_key_head_dim linear_num_value_heads"
 )
+QWEN4_NAMES = "indexer_n_heads indexer_head_dim indexer_budget hc_count hc_lowrank"
 _GRANITE = "num_local_experts embedding_multiplier residual_multiplier logits_scaling"
 NAMES = {
     "qwen3moe": "num_experts moe_intermediate_size",
@@ -94,8 +95,7 @@ NAMES = {
     "qwen2moe": "num_experts moe_intermediate_size shared_expert_intermediate_size",
     "qwen35moe": _DELTA,
     "qwen3next": _DELTA,
-    "qwen4exp": f"{_DELTA} indexer_n_heads indexer_head_dim indexer_budget hc_count hc_lowrank ple_conv_kernel_size "
-    "heads_per_ngram ngram_size",
+    "qwen4exp": f"{_DELTA} {QWEN4_NAMES} ple_conv_kernel_size heads_per_ngram ngram_size",
     "llama": "num_local_experts sliding_window",
     "phimoe": "num_local_experts sliding_window",
     "gpt-oss": "num_local_experts sliding_window",
@@ -218,14 +218,22 @@ def delta_net(data: Metadata) -> dict[str, Any]:
     }
 
 
-def _qwen4(data: Metadata) -> dict[str, Any]:
-    heads = data.get("ple.heads_per_ngram", 0) * (data.get("ple.ngram_size", 1) - 1)
-    sizes = data.get("ple.head_vocab_sizes")
+def qwen4(data: Metadata) -> dict[str, Any]:
+    """Return the entries that dense and MoE models of Qwen4 share."""
     return {
         **delta_net(data),
         "output_gate_type": "sigmoid",
         "indexer_kv_heads": 1,
-        "indexer_compress_ratio": max(data.get("attention.compress_ratios")),
+        "indexer_compress_ratio": only(data.get("attention.compress_ratios")),
+    }
+
+
+def _qwen4_moe(data: Metadata) -> dict[str, Any]:
+    """Qwen4's MoE models and Qwen3.8-Flash-Next. Their files look alike, and transformers computes them alike."""
+    heads = data.get("ple.heads_per_ngram", 0) * (data.get("ple.ngram_size", 1) - 1)
+    sizes = data.get("ple.head_vocab_sizes")
+    return {
+        **qwen4(data),
         "eos_token_id": data.get("ple.eos_token_id"),
         "ple_layer_ids": [layer + 1 for layer in data.get("ple.layers", [])],
         "ple_embed_dim": data.get("embedding_length_per_layer_input", 0) * heads,
@@ -510,7 +518,7 @@ FAMILIES = {
     "mistral4": GgufFamily(("mistral4",), "Mistral4ForCausalLM", _deepseek2, "tekken"),
     "qwen35moe": GgufFamily(("qwen3_5_moe_text",), "Qwen3_5MoeForCausalLM", delta_net, "qwen2"),
     "qwen3next": GgufFamily(("qwen3_next",), "Qwen3NextForCausalLM", delta_net, "qwen2"),
-    "qwen4exp": GgufFamily(("qwen4_exp_text",), "Qwen4ExpForConditionalGeneration", _qwen4, "qwen2"),
+    "qwen4exp": GgufFamily(("qwen4_exp_text",), "Qwen4ExpForConditionalGeneration", _qwen4_moe, "qwen2"),
     "nemotron_h_moe": GgufFamily(("nemotron_h",), "NemotronHForCausalLM", _nemotron, "llama-bpe"),
     "ernie4_5-moe": GgufFamily(("ernie4_5_moe",), "Ernie4_5_MoeForCausalLM", _ernie, "gpt-2"),
     "qwen3vlmoe": GgufFamily(("qwen3_vl_moe_text",), "Qwen3VLMoeForConditionalGeneration", _qwen, "qwen2"),

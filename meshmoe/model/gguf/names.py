@@ -187,6 +187,12 @@ _QWEN35 = {
     r"(?<!linear_attn\.)norm\.weight$": _Change(values=_minus_one),
 }
 
+_QWEN4 = {
+    r"ple\.conv1d\.weight$": _Change(),
+    r"(ple\.norm_\w+|[qk]_layernorm)\.weight$": _Change(values=_minus_one),
+    **_QWEN35,
+}
+
 _CHANGES: dict[str, dict[str, _Change]] = {
     **{
         key: {r"[qk]_proj\.": _Change(rows=_interleaved_rows)}
@@ -198,11 +204,8 @@ _CHANGES: dict[str, dict[str, _Change]] = {
     },
     "qwen3_5_moe_text": _QWEN35,
     "qwen3_5_text": _QWEN35,
-    "qwen4_exp_text": {
-        r"ple\.conv1d\.weight$": _Change(),
-        r"(ple\.norm_\w+|[qk]_layernorm)\.weight$": _Change(values=_minus_one),
-        **_QWEN35,
-    },
+    "qwen4_exp_text": _QWEN4,
+    "qwen4_text": _QWEN4,
     **{key: {r"A_log$": _Change(values=_rates)} for key in ("nemotron_h", "kimi_linear", "glm5_next_text")},
     **{
         key: {r"norm\.weight$": _Change(values=_minus_one)}

@@ -72,6 +72,7 @@ _SPLITS: dict[str, Sequence[str]] = {
     **dict.fromkeys(("glm4", "glm5", "chatglm-bpe"), (GGUF_PRE_TOKENIZER_SPLITS["llama-bpe"],)),
     **dict.fromkeys(("hunyuan", "solar-open", "stablelm2"), (GGUF_PRE_TOKENIZER_SPLITS["qwen2"],)),
     **dict.fromkeys(("refact", "starcoder", "smollm", "command-r", "exaone", "minerva-7b"), _DIGITS),
+    "qwen4": (GGUF_PRE_TOKENIZER_SPLITS["qwen35"],),
     "pixtral": (_TEKKEN,),
     "tekken-num3": (_TEKKEN_NUM3,),
     "deepseek-coder": _DEEPSEEK_CODER,
@@ -91,7 +92,7 @@ _LLAMA3 = {"llama3", "llama-v3", "llama-bpe", "falcon3", "falcon-h1", "pixtral",
 _ADDS_BOS = _LLAMA3 | {"tekken", "tekken-num3"}
 """Pre-tokenizers that add a BOS token unless the file sets ``add_bos_token``."""
 
-_WHOLE_WORDS = _ADDS_BOS | {"glm4", "glm5", "inkling2"}
+_WHOLE_WORDS = _ADDS_BOS | {"glm4", "glm5", "inkling2", "qwen4"}
 """Pre-tokenizers that use a whole word's token if there is one, even if no merges lead to it."""
 
 _ENDS = frozenset(

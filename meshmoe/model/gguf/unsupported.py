@@ -61,8 +61,8 @@ def check_supported(data: Metadata, config: Mapping[str, Any], origin: str) -> N
             )
 
 
-def _attention(data: Metadata, _config: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the unsupported keys about attention masks and norms."""
+def _attention(data: Metadata, config: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the unsupported keys about attention masks, norms and n-gram embeddings."""
     if not data.get("attention.causal", True):
         yield "attention.causal"
     window = data.get("attention.sliding_window")
@@ -75,6 +75,8 @@ def _attention(data: Metadata, _config: Mapping[str, Any]) -> Iterator[str]:
             yield "attention.sliding_window"
         if any((kind == "full_attention") != (layer % 4 == 3) for layer, kind in enumerate(sliding(data, 4))):
             yield "attention.sliding_window_pattern"
+    if config["model_type"] == "qwen4_text" and data.get("ple.layers"):  # only the MoE class has n-gram embeddings
+        yield "ple.layers"
     if data.architecture == "olmo" and data.get("attention.layer_norm_epsilon", 1e-5) != 1e-5:
         yield "attention.layer_norm_epsilon"
 

@@ -37,7 +37,7 @@ _NO_WINDOW = dict.fromkeys(("attention.sliding_window", "rope.freq_base_swa", "r
 _UNUSABLE = (
     *("qwen35moe-Q4_0", "qwen3next-Q4_0", "joint-Q8_0", "deepseek32-Q8_0", "dots1-Q8_0"),  # other fixtures stand in
     *("deepseek4-Q8_0", "glm5-next-Q8_0", "qwen3.5-Q8_0"),  # that build cannot compute their shapes or tensors
-    "lfm3-Q8_0",  # that build predates it
+    *("lfm3-Q8_0", "qwen4-35b-Q8_0", "qwen4-dense-Q8_0"),  # that build predates them
     *("gpt-oss-MXFP4", "phimoe-Q8_0"),  # llama.cpp departs from the publisher's YaRN, and from SparseMixer
 )
 

@@ -32,6 +32,8 @@ FIXTURES = {
     "glm5-next-Q8_0": "glm5_next_text",
     "minimax-m3-Q8_0": "minimax_m3_vl_text",
     "qwen4exp-Q8_0": "qwen4_exp_text",
+    "qwen4-35b-Q8_0": "qwen4_moe_text",
+    "qwen4-dense-Q8_0": "qwen4_text",
     "phimoe-Q8_0": "phimoe",
     "llama-Q8_0": "llama",
     "mistral3-Q8_0": "ministral3",

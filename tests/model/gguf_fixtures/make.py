@@ -92,7 +92,7 @@ def main(sources: str, quantize: str, *files: str) -> None:
                 path.write_text(path.read_text().replace('"full_attention"', '"attention"'))
             if file == "qwen35moe-Q4_0":
                 with_mtp(Path(directory), model.config)
-            lacks_mtp = family.startswith(("qwen3_next", "qwen4_exp", "qwen3_5")) and file != "qwen35moe-Q4_0"
+            lacks_mtp = family.startswith(("qwen3_next", "qwen4", "qwen3_5")) and file != "qwen35moe-Q4_0"
             options = ["--no-mtp"] if lacks_mtp else []
             options += ["--fuse-gate-up-exps", "--fuse-qkv"] if file.startswith("joint") else []
             kind = {"MXFP4": "MXFP4_MOE"}.get(file.rpartition("-")[2], file.rpartition("-")[2])

@@ -24,6 +24,8 @@ _PUBLISHED = {
     "hunyuan_v1_moe": "HunYuanMoEV1ForCausalLM",
     "phimoe": "PhiMoEForCausalLM",
     "qwen4_exp_text": "Qwen4ExpForConditionalGeneration",
+    "qwen4_moe_text": "Qwen4MoeForConditionalGeneration",
+    "qwen4_text": "Qwen4ForConditionalGeneration",
     "glm5_next_text": "Glm5NextForConditionalGeneration",
     "minimax_m3_vl_text": "MiniMaxM3SparseForConditionalGeneration",
     "step3p5": "Step3p7ForConditionalGeneration",

@@ -56,6 +56,30 @@ _GEMMA4 = {
     "use_double_wide_mlp": False,
     "final_logit_softcapping": 30.0,
 }
+_QWEN4 = {
+    **_QWEN35,
+    "linear_key_head_dim": 32,
+    "linear_value_head_dim": 32,
+    "hc_count": 4,
+    "hc_lowrank": 32,
+    "linear_conv_kernel_dim": 4,
+    "indexer_n_heads": 4,
+    "indexer_kv_heads": 1,
+    "indexer_head_dim": 32,
+    "indexer_budget": 48,
+    "indexer_compress_ratio": 4,
+    "output_gate_type": "sigmoid",
+}
+_NGRAMS = {
+    "hidden_size": 64,
+    "ple_layer_ids": [1],
+    "ple_embed_dim": 64,
+    "ple_conv_kernel_size": 4,
+    "heads_per_ngram": 1,
+    "ngram_size": 3,
+    "ngram_vocab_size_base": 50,
+    "split_ngram_parts": 2,
+}
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "joint-Q8_0": {"layer_types": ["full_attention"], "full_attention_interval": 1},
@@ -137,6 +161,8 @@ VARIANTS: dict[str, dict[str, Any]] = {
         "n_groups": 2,
     },
     "qwen3-vl-moe-Q8_0": {**_MOE, "num_experts": 4, "rope_parameters": {**_MROPE, "mrope_section": [4, 2, 2]}},
+    "qwen4-35b-Q8_0": {**_QWEN4, **_MOE, **_NGRAMS, "num_experts": 4, "shared_expert_intermediate_size": 32},
+    "qwen4-dense-Q8_0": {**_QWEN4, **_DENSE, "intermediate_size": 64},
     "qwen3.5-Q8_0": {**_HYBRID, **_DENSE, "rope_theta": 1e7},
     "qwen3.6-moe-Q8_0": {**_QWEN35, **_MOE, "num_experts": 4},
     "qwen3-next-Q8_0": {**_HYBRID, **_MOE, "num_experts": 4, "partial_rotary_factor": 0.25, "rope_theta": 1e7},
