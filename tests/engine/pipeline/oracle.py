@@ -1,8 +1,9 @@
 """Finds a good schedule for a pipeline by trying many, on a model that shares no code with the scheduler.
 
 It knows the true time of every step, and the whole workload in advance. It tries every cut that could be the best,
-every number of micro-batches, chunks of equal, growing and shrinking sizes, and decode steps that do or do not pass
-chunks. Nothing but computing and the links' latency takes it any time.
+the output head on the last node and on the home node, every number of micro-batches, chunks of equal, growing and
+shrinking sizes, and decode steps that do or do not pass chunks. Nothing but computing and the links' latency takes it
+any time.
 """
 
 import heapq
@@ -27,13 +28,19 @@ class Arrival(NamedTuple):
 
 
 class Line(NamedTuple):
-    """The nodes of a pipeline, each with the layers that it holds. ``home`` samples, and computes the output head."""
+    """The nodes of a pipeline, each with the layers that it holds. Every step begins and ends at ``home``.
+
+    On any node, the output head takes ``head_layers`` times its ``layer_s``.
+    """
 
     devices: list[Device]
     held: list[range]
     home: int
-    head_s: float
+    head_layers: float
     hop_s: float
+
+    def head_s(self, node):
+        return self.head_layers * self.devices[node].layer_s
 
 
 def best_time_s(line, arrivals):
@@ -43,10 +50,14 @@ def best_time_s(line, arrivals):
     sizes = [size for size in SIZES if size <= longest] or (8, 16, 32, 64)
     growths = (1.0, 1.3, 1 / 1.3) if len(arrivals) == 1 else (1.0,)
     passing = (False, True) if len(arrivals) > 1 else (False,)
-    return min(_time_s(line, arrivals, *policy) for policy in product(_cuts(line), steps, sizes, growths, passing))
+    return min(
+        _time_s(line, arrivals, head, *policy)
+        for head in {line.home, len(line.devices) - 1}
+        for policy in product(_cuts(line, head), steps, sizes, growths, passing)
+    )
 
 
-def _cuts(line):
+def _cuts(line, head):
     """Return the numbers of layers per node that are best balanced for steps of some size."""
     choices = [range(after.start, before.stop + 1) for before, after in pairwise(line.held)]
     edges = ((0, *inner, line.held[-1].stop) for inner in product(*choices))
@@ -57,14 +68,14 @@ def _cuts(line):
         times_s = [
             layers * one.layer_s * (1 + one.row_share * rows) for layers, one in zip(cut, line.devices, strict=True)
         ]
-        times_s[line.home] += head_s
+        times_s[head] += head_s
         return sorted(times_s, reverse=True)
 
-    steps = [(1, line.head_s), (4, line.head_s), (16, line.head_s), (128, 0.0)]
+    steps = [(1, line.head_s(head)), (4, line.head_s(head)), (16, line.head_s(head)), (128, 0.0)]
     return {cut for step in steps for cut in heapq.nsmallest(2, cuts, key=lambda cut, step=step: loads_s(cut, *step))}
 
 
-def _time_s(line, arrivals, cut, steps_max, chunk_rows, growth, decodes_first):
+def _time_s(line, arrivals, head, cut, steps_max, chunk_rows, growth, decodes_first):
     """Simulate one schedule. A step is a series of visits to nodes, and a node serves one visit at a time."""
     order = count()
     events = [(one.at_s, next(order), "arrives", at) for at, one in enumerate(arrivals)]
@@ -84,7 +95,9 @@ def _time_s(line, arrivals, cut, steps_max, chunk_rows, growth, decodes_first):
         for node, (layers, device) in enumerate(zip(cut, line.devices, strict=True)):
             parts = layers if decodes_first and kind == "chunk" else min(1, layers)
             visits += [(node, layers / max(1, parts) * device.layer_s * (1 + device.row_share * rows))] * parts
-        visits.append((line.home, line.head_s if sampled else 0.0))
+        visits.append((head, line.head_s(head) if sampled else 0.0))
+        if head != line.home:
+            visits.append((line.home, 0.0))
         in_flight[kind] += 1
         rank = (decodes_first and kind == "chunk", next(order))
         move(line.home, (rank, kind, visits, sampled))

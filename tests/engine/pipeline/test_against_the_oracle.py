@@ -44,7 +44,7 @@ def line_of(*nodes, home=-1, latency_s=1e-4):
     ends = np.cumsum([layers for _, layers in nodes]).tolist()
     assert ends[-1] == LAYERS
     held = [range(max(0, end - own - 1), min(LAYERS, end + 1)) for end, (_, own) in zip(ends, nodes, strict=True)]
-    return Line(devices, held, home % len(nodes), HEAD_LAYERS * devices[home].layer_s, 1.5 * latency_s)
+    return Line(devices, held, home % len(nodes), HEAD_LAYERS, 1.5 * latency_s)
 
 
 LINES = {
@@ -93,7 +93,7 @@ def model(tmp_path_factory):
 def give_routes(home, router, line, rate_bytes_per_s):
     """Give the home node what the router finds. Its cost model differs from the simulation's, as it does from life."""
     model = ModelBytes(np.full((LAYERS, EXPERTS), 50_000), trunk_bytes=500, row_bytes=128, top_k=2, kv_bytes=1024)
-    model = replace(model, head_bytes=round(line.head_s / line.devices[line.home].layer_s * model.layer_bytes))
+    model = replace(model, head_bytes=round(line.head_layers * model.layer_bytes))
     graph = nx.complete_graph([f"n{at}" for at in range(len(line.devices))])
     held = np.zeros((len(graph), LAYERS, EXPERTS), bool)
     for at, (name, device) in enumerate(zip(graph, line.devices, strict=True)):
@@ -113,7 +113,7 @@ def misjudged(line, node, slower=2):
     """Return the line as a probe finds it while another program takes a part of a node's core."""
     devices = list(line.devices)
     devices[node] = devices[node]._replace(layer_s=slower * devices[node].layer_s)
-    return line._replace(devices=devices, head_s=line.head_s * (slower if node == line.home else 1))
+    return line._replace(devices=devices)
 
 
 def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probed=None):
@@ -140,7 +140,7 @@ def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probed=N
             nursery.start_soon(network.run)
             for at, (layer_s, row_share) in enumerate(line.devices):
                 machine = simulated.Machine(f"n{at}", model.plain, limits, model.plain.experts, layer_s, 0.0)
-                machine = replace(machine, row_share=row_share, head_s=line.head_s * (at == line.home), jitter=jitter)
+                machine = replace(machine, row_share=row_share, head_s=line.head_s(at), jitter=jitter)
                 await nursery.start(simulated.Node(mesh, machine).run)
             home = mesh.members[f"n{line.home}"]
             router = Router(home.node, home.engine.backend.sizes.moe)
@@ -156,6 +156,7 @@ def serve(model, line, arrivals, rate_bytes_per_s=125e6, *, jitter=0.0, probed=N
 
 QUICK = {("2 CPUs", "4 responses"), ("3 unequal GPUs", "a long prompt")}
 SHORTFALLS = {
+    ("3 CPUs, asked in the middle", "4 responses"): 0.85,
     ("3 CPUs, asked in the middle", "16 responses"): 0.8,
     ("6 CPUs", "4 responses"): 0.8,
     ("6 GPUs", "a long prompt"): 0.7,

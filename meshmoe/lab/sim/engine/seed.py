@@ -9,7 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 import msgspec
@@ -208,6 +208,8 @@ class _Run(logging.Handler):
                 request = workload.draw(room_tokens, is_long=self._focus in (Focus.FAILOVER, Focus.PREFILL_ROUTE))
             else:
                 request = workload.follow_up(exchange.request, exchange.response, room_tokens)
+            if self._seed % 3 == 1:  # Log probabilities show smaller faults, but only without them does a pass sample.
+                request = replace(request, sampling=msgspec.structs.replace(request.sampling, logprobs=None))
             exchange = _Exchange(len(self._exchanges), node, request)
             await self._send(exchange)
             workload.answered(request, exchange.response)
