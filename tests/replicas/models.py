@@ -5,8 +5,8 @@ published files. A replica has either the published size, or a few layers with a
 
 Write one with ``python -m tests.replicas.models NAME DIRECTORY [LAYERS]``. It has all layers unless a number is given.
 
-No package has the vocabulary of MiniMax or Inkling 2, so those replicas pad gpt-oss's. Qwen3.6 and 3.8 have Qwen3.5's
-template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
+No package has the vocabulary of MiniMax or Inkling 2, so those replicas pad gpt-oss's. Qwen3.6, 3.8 and 4 have
+Qwen3.5's template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from meshmoe.lab.models.random_gguf import (
     GGUF_SHAPES,
     GgufShape,
     RandomTensor,
     _attention,
+    _connection,
     _experts,
     _mtp,
     _norms,
@@ -34,14 +38,20 @@ from meshmoe.lab.models.random_gguf import (
 from tests.model.sparse_models import in_shards, write_shards
 from tests.replicas import vocabularies
 
+_NGRAM_TABLE = "per_layer_token_embd.weight"
+
 
 class Size(NamedTuple):
-    """`tokens` shortens a vocabulary that another replica has in full, since it is most of a small replica's bytes."""
+    """`tokens` shortens a vocabulary that another replica has in full, since it is most of a small replica's bytes.
+
+    `ngrams` is the least number of rows that each head has in a table of n-gram embeddings.
+    """
 
     layers: int
     experts: int = 0
     encoder_layers: int = 0
     tokens: int = 0
+    ngrams: int = 0
 
 
 class Contents(NamedTuple):
@@ -64,7 +74,8 @@ class Replica:
         encoder: Returns the ``mmproj`` file, if there is one.
         assistant: Returns the MTP file, if there is one.
         has_mtp: Whether the model's file has an MTP layer.
-        shards: The number of files. The first of several has only the metadata.
+        shards: The number of files. The first of several has only the metadata. A table of n-gram embeddings is in
+            a further file.
         reads_images: Whether meshmoe supports the encoder.
     """
 
@@ -95,6 +106,9 @@ class Replica:
             write_random_gguf(directory / f"mtp-{name}.gguf", metadata | vocabulary, tensors, sparse=sparse)
         metadata, tensors = self.model(size)
         metadata |= {"general.type": "model", **vocabulary}
+        if size.ngrams:
+            table = {_NGRAM_TABLE: tensors.pop(_NGRAM_TABLE)}
+            return write_shards(directory / self.stem, metadata, [tensors, table], sparse=sparse)
         if self.shards > 1:
             return write_shards(directory / self.stem, metadata, [{}, *_split(tensors, self.shards - 1)], sparse=sparse)
         path = directory / f"{self.stem}.gguf"
@@ -225,6 +239,64 @@ def _qwen36(size):
     _retype(tensors, {"ssm_alpha": "F32", "ssm_beta": "F32", "ffn_down_exps": "Q5_K"})
     _retype(tensors, {f"blk.{size.layers - back}.ffn_down_exps": "Q6_K" for back in (6, 2, 1)})
     tensors |= {name: _bias(*one.shape) for name, one in tensors.items() if "ffn_gate_inp_shexp" in name}
+    return Contents(metadata, tensors)
+
+
+def _primes(least, count):
+    candidates = range(least, 2 * least)
+    return list(islice((one for one in candidates if all(one % by for by in range(2, math.isqrt(one) + 1))), count))
+
+
+def _qwen4_shape(size):
+    """Qwen3.6's widths, with hyper-connections, an indexer and n-gram embeddings. Some matrices are fused."""
+    base = _with_experts(GGUF_SHAPES["qwen3.6-35b"], size.experts)
+    tokens = size.tokens or base.vocabulary
+    recurrent = [at % 4 != 3 for at in range(size.layers)] + [False]
+    rows = _primes(size.ngrams, 16)
+    *offsets, table_rows = accumulate(rows, initial=0)
+    settings = base.settings | {
+        "context_length": 1_048_576, "attention.recurrent_layers": recurrent, "hyper_connection.count": 4,
+        "hyper_connection.low_rank": 256, "attention.indexer.head_count": 4, "attention.indexer.key_length": 128,
+        "attention.indexer.top_k": 2048, "attention.compress_ratios": [0 if one else 4 for one in recurrent],
+        "ple.layers": [1], "ple.ngram_size": 3, "ple.heads_per_ngram": 8, "ple.conv_kernel": 4,
+        "ple.eos_token_id": tokens - 276, "ple.image_token_id": tokens - 264, "embedding_length_per_layer_input": 128,
+        "ple.layer_multipliers": np.uint64([23_703_573_157_769, 20_109_073_645_365, 8_052_911_324_071]),
+        "ple.head_offsets": np.uint64(offsets), "ple.head_vocab_sizes": np.uint64(rows),
+    }  # fmt: skip
+    attention = base.attention | {"indexer.q_proj.weight": (512, 2048), "indexer.k_proj.weight": (128, 2048)}
+    attention |= {f"indexer.{part}_norm.weight": (128,) for part in "qk"}
+    apart = ("attn_qkv.weight", "attn_gate.weight", "ssm_alpha.weight", "ssm_beta.weight")
+    delta_net = {name: shape for name, shape in base.recurrent.items() if name not in apart}
+    delta_net |= {"attn_qkv_gate.weight": (12_288, 2048), "ssm_beta_alpha.weight": (64, 2048)}
+    layer = {name: shape for name, shape in base.experts.items() if not name.endswith("norm.weight")}
+    for part in ("hc_attn", "hc_ffn"):
+        layer |= {f"{part}_norm.weight": (8192,), f"{part}_down_inject.weight": (260, 8192)}
+        layer[f"{part}_up.weight"] = (8192, 256)
+    others = _connection("output_hc", 8192, 256) | {_NGRAM_TABLE: (-(-table_rows // 512) * 512, 128)}
+    others |= {f"blk.1.ple_norm_{name}.weight": (8192,) for name in ("key", "query", "conv")}
+    others |= {"blk.1.ple_key.weight": (8192, 2048), "blk.1.ple_value.weight": (2048, 2048)}
+    others["blk.1.ple_conv1d.weight"] = (8192, 4)
+    mtp = _mtp(2048, 4) | _connection("nextn.hc_head", 8192, 256)
+    return GgufShape("qwen4exp", size.layers, tokens, 2048, settings, attention, delta_net, layer, (), mtp, others)
+
+
+def _qwen4(size):
+    """The counts of types are a published header's, but for one F16 convolution. The experts' places are made up."""
+    metadata, tensors = _quantized(_qwen4_shape(size), size.layers, "Q4_K_M")
+    tensors = {name: _in_8_bits(tensor) for name, tensor in tensors.items()}
+    for at in range(size.layers):
+        gate_up = "Q5_K" if at % 5 < 2 else "Q4_K"
+        down = "Q5_K" if at % 5 > 2 else "Q6_K"
+        kinds = {"ffn_gate_exps": gate_up, "ffn_up_exps": gate_up, "ffn_down_exps": down}
+        _retype(tensors, _prefixed(f"blk.{at}", kinds))
+    for name, tensor in tensors.items():
+        if name.startswith(f"blk.{size.layers}.") and tensor.kind != "F32":
+            tensors[name] = replace(tensor, kind="Q5_K")
+        elif "ffn_gate_inp_shexp" in name:
+            tensors[name] = _bias(*tensor.shape)
+    _retype(tensors, dict.fromkeys(("indexer.q_proj", "indexer.k_proj", "ple_key", "ple_value"), "BF16"))
+    _retype(tensors, {"token_embd": "IQ4_NL"})  # the n-gram table's name ends like that too
+    tensors["output.weight"] = replace(tensors["output.weight"], kind="Q6_K")
     return Contents(metadata, tensors)
 
 
@@ -570,7 +642,19 @@ UNSLOTHS_INKLINGS = {
 }
 """The most downloaded files of this model, which the docs do not recommend."""
 
+QWEN4 = Replica(
+    name="unsloth/Qwen4-35B-A3B-GGUF:UD-Q4_K_XL",
+    stem="UD-Q4_K_XL/Qwen4-35B-A3B-UD-Q4_K_XL",
+    vocabulary=vocabularies.qwen4,
+    model=_qwen4,
+    published=Size(40, 256, 27, ngrams=10_000_000),
+    small=Size(4, 16, 1, tokens=16_384, ngrams=10_000),
+    encoder=partial(_qwen_encoder, output=2048, hidden=1152, width=4304),
+    has_mtp=True,
+)
+"""The docs do not recommend this model, and conda-forge's llama.cpp predates it."""
+
 if __name__ == "__main__":
-    chosen = (REPLICAS | UNSLOTHS_INKLINGS)[sys.argv[1]]
+    chosen = (REPLICAS | UNSLOTHS_INKLINGS | {"qwen4": QWEN4})[sys.argv[1]]
     layers = int(sys.argv[3]) if sys.argv[3:] else chosen.published.layers
     chosen.write(Path(sys.argv[2]), chosen.published._replace(layers=layers))

@@ -8,13 +8,14 @@ import tiktoken
 from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.library.needs import needs_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.tokenizer import tokenizer_of
 from tests.engine.support import likeliest_tokens
 from tests.replicas import vocabularies
 from tests.replicas.conversations import MARKS, TEXT
-from tests.replicas.models import REPLICAS, UNSLOTHS_INKLINGS
+from tests.replicas.models import QWEN4, REPLICAS, UNSLOTHS_INKLINGS
 from tests.replicas.outlines import full_size
 from tests.replicas.tiktoken_files import read_ranks
 from tests.replicas.tools import downloaded
@@ -52,3 +53,12 @@ def test_unsloths_inkling_generates(tmp_path):
     (likeliest,) = likeliest_tokens(model, [model.tokenizer.encode("Hello, world!")])
     assert all(-20 < token.logprob < 0 for token in likeliest)
     file.unlink()
+
+
+def test_qwen4_has_the_published_tensors_and_leaves_its_table_on_disk(tmp_path):
+    weights_bytes = sum(tensor.size_bytes for tensor in QWEN4.model(QWEN4.published).tensors.values())
+    assert 8e6 < 24_719_106_144 + 11_520_258_240 - weights_bytes < 14e6
+    checkpoint = full_size(QWEN4, tmp_path)
+    assert len(checkpoint.files.tensors) == 912
+    assert checkpoint.table_bytes == 160_003_584 * 72
+    assert needs_of(checkpoint).trunk_bytes < 3 << 30

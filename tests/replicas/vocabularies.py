@@ -52,6 +52,19 @@ def qwen(size=248_320):
     )
 
 
+def qwen4(size=248_320):
+    """Qwen3.5's vocabulary, in which the marks of reasoning and tool calls have become control tokens."""
+    entries = qwen(size)
+    kinds = entries["tokenizer.ggml.token_type"]
+    changed = {
+        "pre": "qwen4",
+        "token_type": [int(TokenType.CONTROL) if kind == TokenType.USER_DEFINED else kind for kind in kinds],
+        "padding_token_id": size - 276,
+        "add_bos_token": False,
+    }
+    return entries | _prefixed(changed)
+
+
 def gpt_oss():
     tokens, merges, added = _o200k()
     roles = {"bos_token_id": 199_998, "eos_token_id": 200_002, "padding_token_id": 199_999}
@@ -94,4 +107,8 @@ def _byte_level(words, merges, added, size):
 
 def _entries(template, **entries):
     text = downloaded(f"llama-models/templates/{template}.jinja").read_text(encoding="utf-8")
-    return {f"tokenizer.ggml.{key}": value for key, value in entries.items()} | {"tokenizer.chat_template": text}
+    return _prefixed(entries) | {"tokenizer.chat_template": text}
+
+
+def _prefixed(entries):
+    return {f"tokenizer.ggml.{key}": value for key, value in entries.items()}

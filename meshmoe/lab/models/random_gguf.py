@@ -390,7 +390,7 @@ def write_random_gguf(
 
     Args:
         path: The file to write.
-        metadata: The entries by their full keys. An `int` is stored in 32 bits, and a NumPy integer in its own type.
+        metadata: The entries by their full keys. An `int` is stored in 32 bits, and NumPy integers in their own type.
         tensors: The tensors by name.
         seed: The same seed gives the same file.
         sparse: Leave holes in place of the tensors. Such a file takes no disk space, and cannot generate.
@@ -435,7 +435,10 @@ def _write_header(path: Path, metadata: Mapping[str, Any], tensors: Mapping[str,
     writer = gguf.GGUFWriter(path, "")
     writer.kv_data[0].clear()  # the later shards of a model name no architecture
     for key, value in metadata.items():
-        writer.add_key_value(key, value, integers[type(value)] if type(value) in integers else kinds.get_type(value))
+        if isinstance(value, np.ndarray):
+            writer.add_key_value(key, value.tolist(), kinds.ARRAY, kinds[value.dtype.name.upper()])
+        else:
+            writer.add_key_value(key, value, integers.get(type(value)) or kinds.get_type(value))
     numbers: dict[str, Any] = {kind: number for number, kind in GGML_TYPES.items()}  # `gguf` lacks the newest types
     for name, tensor in tensors.items():
         writer.add_tensor_info(name, tensor.shape, np.dtype(np.float32), tensor.size_bytes, numbers[tensor.kind])
