@@ -83,6 +83,8 @@ def reasoning_variables(template: str, effort: str) -> dict[str, Any]:
         return {}
     off = effort in ("none", "minimal")
     found = {name: values[off] for name, values in _SWITCHES.items() if name in names}
+    if off and found:  # Qwen4's template refuses a level while its switch is off
+        effort = "none"
     for name in _LEVEL_NAMES:
         if name in names and (level := _nearest(_known_levels(template, name), effort, switched=bool(found))):
             found[name] = level

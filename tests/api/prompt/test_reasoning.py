@@ -59,3 +59,8 @@ TEMPLATES = {
 )
 def test_levels(name: str, effort: str, told: dict[str, Any]) -> None:
     assert reasoning_variables(TEMPLATES[name], effort) == told
+
+
+def test_no_level_goes_with_a_switch_that_is_off():
+    template = "{% if enable_thinking %}Effort: {{ reasoning_effort }}{% endif %}"
+    assert reasoning_variables(template, "minimal") == {"enable_thinking": False}
