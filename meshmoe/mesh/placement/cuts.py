@@ -148,8 +148,8 @@ class StagePrices:
         for (layer_s, head_s), order in product((burst, between, prompt), orders):
             unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s).sum() + head_s.max())
             units_s = np.add.reduceat(np.where(is_fit, layer_s, unfit_s), begins, axis=1)
-            last_s = head_s * (np.arange(len(head_s)) == order[-1])
-            balanced = balanced_routes(self._home, hop_s, units_s, order, last_s)[-1]
+            extra_s = head_s * (np.arange(len(head_s)) == head_node(mesh, self._home, order[-1]))
+            balanced = balanced_routes(self._home, hop_s, units_s, order, extra_s)[-1]
             found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
         return [cut for cut in found if is_fit[cut, layers].all() and self._has_memory(cut, usual)]
 
@@ -171,7 +171,8 @@ class StagePrices:
         """Return the time of a route's slowest stage or link for `_BURST_ROWS` rows."""
         mesh = self._mesh
         stage_s = self._by_node(route, layer_s)
-        stage_s[route[-1]] += head_s[route[-1]]
+        head = head_node(mesh, self._home, int(route[-1]))
+        stage_s[head] += head_s[head]
         sent_s = _BURST_ROWS * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s[route[:-1], route[1:]]
         return float(max(stage_s.max(), sent_s.max()))
 

@@ -130,7 +130,6 @@ class PipelineRoutes:
             fallback=self._pipelines(router.fallback) if router.fallback else None,
             prefill_bypasses_group=router.prefill_bypasses_group,
             prefill_decodes_slowly=router.prefill_decodes_slowly,
-            home_heads=frozenset(map(self._pipelines, router.home_heads)),
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
             gpu_shares=router.gpu_shares,
@@ -245,6 +244,7 @@ def with_steps(table: RouteTable, home: NodeId, router: Router) -> RouteTable:
         costs={pipelines_of(home, nodes): costs for nodes, costs in router.costs.items()},
         chunk_rows=None if at_home is None else at_home.rows,
         compute_bound={pipelines_of(home, nodes) for nodes in router.compute_bound},
+        home_heads=frozenset(pipelines_of(home, nodes) for nodes in router.home_heads),
     )
 
 

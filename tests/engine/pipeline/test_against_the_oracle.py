@@ -53,6 +53,7 @@ LINES = {
     "2 unequal CPUs": line_of((SLOW_CPU, 4), (CPU, 8)),
     "2 GPUs on Wi-Fi": line_of((GPU, 6), (GPU, 6), latency_s=4e-3),
     "a GPU and a CPU": line_of((CPU, 4), (GPU, 8)),
+    "a GPU and a CPU, asked at the GPU": line_of((GPU, 8), (CPU, 4), home=0),
     "3 CPUs, asked in the middle": line_of((CPU, 4), (CPU, 4), (CPU, 4), home=1),
     "3 unequal GPUs": line_of((GPU, 5), (SLOW_GPU, 2), (GPU, 5)),
     "4 CPUs": line_of(*[(CPU, 3)] * 4),
