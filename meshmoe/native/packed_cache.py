@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +46,10 @@ class PackedModel:
         ending = self.path.name.rpartition("-")[2]
         return int(ending) if ending.isdigit() else 0
 
+    def is_named(self, model: str) -> bool:
+        """Return whether it was created for a model with this name."""
+        return self.path.name.rsplit("-", 3)[0] == directory_prefix(model)
+
     def expert_files(self) -> list[Path]:
         """List the packed experts, sorted by name."""
         return sorted(self.path.glob("[0-9]*"), key=str)
@@ -66,6 +71,11 @@ class PackedModel:
         finally:
             os.close(descriptor)
         return True
+
+
+def directory_prefix(model: str) -> str:
+    """Return a model's name as it begins that of its directory."""
+    return re.sub(r"[^\w.-]+", "-", model)[:100]
 
 
 def reserved_disk_bytes(total_bytes: int) -> int:

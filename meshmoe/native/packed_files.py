@@ -21,7 +21,6 @@ import contextlib
 import hashlib
 import logging
 import os
-import re
 import shutil
 import threading
 import time
@@ -44,6 +43,7 @@ from meshmoe.native.packed_cache import (
     DIGEST_CHARS,
     TRUNK_PREFIX,
     PackedModel,
+    directory_prefix,
     free_disk_space,
     locked,
     packed_models,
@@ -121,7 +121,7 @@ class PackedFiles:
         self.damaged_files = 0
         self.variant = f"{rounding}-{LAYOUT}"
         ending = f"{digest[:DIGEST_CHARS]}-{self.variant}"
-        name = re.sub(r"[^\w.-]+", "-", model)[:100]
+        name = directory_prefix(model)
         self._directory = next(iter(sorted(root.glob(f"*-{ending}"))), root / f"{name}-{ending}")
         self._digest = digest
         self._lock: _SharedLock | None = None
@@ -384,7 +384,7 @@ class DeferredFiles(PackedFiles):
 
     def write(self, digest: str, check: Callable[[], None]) -> None:
         """Write the files under the real digest. ``check`` is called before each, and may raise. Raises `OSError`."""
-        self._written = self._open_real(digest)
+        self._written = self._written or self._open_real(digest)
         for name, matrices in list(self._kept.items()):
             check()
             self._written.load(name, _size_bytes(matrices), partial(dict, matrices))

@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
@@ -20,9 +21,10 @@ from meshmoe.core.system import system
 from meshmoe.library.history import absolute_path, read_history
 from meshmoe.mesh.custody.records import decode_state
 from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.names import stem_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME, expert_files
-from meshmoe.native.packed_cache import packed_models
-from meshmoe.state.paths import CUSTODY_FILE, store_for
+from meshmoe.native.packed_cache import PackedModel, packed_models
+from meshmoe.state.paths import CUSTODY_FILE, model_name, store_for
 from meshmoe.state.settings import NodeSettings
 
 _THREADS = 3
@@ -36,11 +38,15 @@ _MEMORY_SHARE = 0.4
 
 
 @contextmanager
-def reading_ahead(settings: NodeSettings) -> Iterator[None]:
-    """Read the weights that a node will probably load, in the background and until the block ends."""
+def reading_ahead(settings: NodeSettings, requested: Path | None = None) -> Iterator[None]:
+    """Read the weights that a node will probably load, in the background and until the block ends.
+
+    Those are the shared model's, unless the caller is about to ask that node for the model at ``requested``.
+    """
     chunks = deque[tuple[Path, int, int]]()
     with suppress(OSError, MeshmoeError):  # opening the model reports what is wrong with it
-        chunks.extend(_chunks(_weight_files(settings), int(_MEMORY_SHARE * memory().available_bytes)))
+        files = _weight_files(settings) if requested is None else _requested_files(settings, requested)
+        chunks.extend(_chunks(files, int(_MEMORY_SHARE * memory().available_bytes)))
     for _ in range(min(_THREADS, sum(size_bytes for *_, size_bytes in chunks) // _BYTES_PER_THREAD_MIN)):
         threading.Thread(target=_read, args=(chunks,), name="meshmoe-read-ahead", daemon=True).start()
     try:
@@ -61,9 +67,23 @@ def _weight_files(settings: NodeSettings) -> list[Path]:
     return _packed_files(settings, digest) or _files_of(model)
 
 
+def _requested_files(settings: NodeSettings, model: Path) -> list[Path]:
+    """Do the same for a model that is loaded on request. Its digest is not known, so its name must do."""
+    if read_history(settings.state_dir).at(absolute_path(str(model))):
+        return _weight_files(replace(settings, model=model))
+    if model.is_file() and model.suffix != ".gguf":  # One of Ollama's, whose name is in its header.
+        return []
+    name = stem_of(model.name) if model.is_file() else model_name(model)
+    named = [one for one in packed_models(settings.cache_dir / PACKED) if one.is_named(name)]
+    return _files_in(sorted(named, key=lambda one: one.used_s)[-1:]) or _files_of(model)
+
+
 def _packed_files(settings: NodeSettings, digest: str) -> list[Path]:
+    return _files_in(packed_models(settings.cache_dir / PACKED, digest))
+
+
+def _files_in(models: Sequence[PackedModel]) -> list[Path]:
     """List a model's packed trunk and experts in the cache, or nothing if it has no experts there."""
-    models = packed_models(settings.cache_dir / PACKED, digest)
     experts = [file for model in models for file in model.expert_files()]
     return [file for model in models for file in model.trunk_files()] + experts if experts else []
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
 
+from meshmoe.cli.starting import background
 from meshmoe.core.system import system
 from meshmoe.core.system.base import Memory
 from meshmoe.library.history import ModelHistory
@@ -30,10 +32,10 @@ def read_bytes(tmp_path, monkeypatch):
     monkeypatch.setattr(read_ahead, "_CHUNK_BYTES", 100)
     monkeypatch.setattr(system, "prefetch", lambda *arguments: prefetch(*arguments) or counts.append(arguments[2]))
 
-    def count(model, free_bytes=1 << 30):
+    def count(model, free_bytes=1 << 30, requested=None):
         counts.clear()
         monkeypatch.setattr(read_ahead, "memory", lambda: Memory(free_bytes, free_bytes))
-        with read_ahead.reading_ahead(settings(tmp_path, "a", model, 1.0)):
+        with read_ahead.reading_ahead(settings(tmp_path, "a", model, 1.0), requested):
             for thread in threading.enumerate():
                 if thread.name == "meshmoe-read-ahead":
                     thread.join()
@@ -59,6 +61,37 @@ def test_a_first_start_reads_all_shards_and_a_restart_the_packed_weights(tmp_pat
     (packed / "trunk-0123").write_bytes(bytes(1000))
     (packed / "trunk-4567.part").write_bytes(bytes(100))
     assert read_bytes(shards[0]) == 4000
+
+
+def test_a_requested_model_is_read_from_its_packed_copy_once_it_has_one(tmp_path, read_bytes):
+    path = tmp_path / "my model.gguf"
+    path.write_bytes(bytes(5000))
+    for name, expected_bytes in (("my-model-large", 5000), ("my-model", 3000)):
+        packed = tmp_path / "cache" / "packed" / f"{name}-{DIGEST[:16]}-float32-1"
+        packed.mkdir(parents=True)
+        (packed / "000-000").write_bytes(bytes(3000))
+        assert read_bytes(None, requested=path) == expected_bytes
+    assert read_bytes(None, requested=tmp_path / "gone") == 0
+
+
+def test_a_command_reads_its_model_while_it_starts_a_node(tmp_path, monkeypatch):
+    path = tmp_path / "m.gguf"
+    path.write_bytes(b"GGUF")
+    steps = []
+
+    @contextmanager
+    def reading(_, requested):
+        steps.append(requested)
+        yield
+        steps.append("end")
+
+    monkeypatch.setattr(background, "settings_of", lambda _: (settings(tmp_path, "a", None, 1.0), None))
+    monkeypatch.setattr(background, "_require_free", lambda _: None)
+    monkeypatch.setattr(background, "_start", lambda *_: steps.append("start"))
+    monkeypatch.setattr(background, "reading_ahead", reading)
+    background.start_node(tmp_path / "s.sock", str(path))
+    background.start_node(tmp_path / "s.sock", str(tmp_path / "gone.gguf"))
+    assert steps == [path, "start", "end", "start"]
 
 
 def test_weights_from_peers_are_found_in_storage(tmp_path, read_bytes, monkeypatch):

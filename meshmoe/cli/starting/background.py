@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -48,6 +48,7 @@ from meshmoe.library.matching import Copy, resolve
 from meshmoe.library.places import copies_in
 from meshmoe.network.returning import is_returning, knows_members
 from meshmoe.node.local.usage import read_usage
+from meshmoe.node.read_ahead import reading_ahead
 from meshmoe.state.paths import is_running, model_name, own_state
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import NodeStatus
@@ -100,10 +101,18 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
             _obtain(name, settings, console)
         offer_autostart(settings, login_variables())
     is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else partial(is_up, socket_path)
-    with _only_starter(socket_path, console):
+    with _only_starter(socket_path, console), _reading_model(name, settings):
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
         _start(settings, console, is_enough)
+
+
+def _reading_model(name: str | None, settings: NodeSettings) -> AbstractContextManager[None]:
+    """Read a model into the page cache during the block. The node learns of it only after its imports."""
+    with suppress(MeshmoeError, OSError):  # the request reports what is wrong with the name
+        if name is not None and isinstance(path := MODEL_OR_NAME.convert(name, None, None), Path):
+            return reading_ahead(settings, path)
+    return nullcontext()
 
 
 @contextmanager
