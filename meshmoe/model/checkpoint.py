@@ -81,7 +81,9 @@ class Checkpoint(WeightSource):
         self.layout = plan_layout(architecture, files.tensors, self.origin)
         self._manifest: Manifest | None = None
         """Once it is known, all reads of weights are checked against it, because the files may change."""
-        self._first_prints: tuple[tuple[str, int, int], ...] | None = None
+        self._opened_prints: tuple[tuple[str, int, int], ...] = ()
+        """The `_own_fingerprint` of the files whose headers were read."""
+        self._is_provisional = False
         self._are_small_files_verified = False
         self._verifying = threading.Lock()
         self._encoder_digest: bytes | None = None
@@ -137,9 +139,12 @@ class Checkpoint(WeightSource):
         """
         finish_commit(directory)
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
+            prints = fingerprint(list(gguf))
             with (shards := GgufFiles(gguf, vocabulary=False)).offering_replacement():
                 shards.modelfile = modelfile
-                return cls._open_gguf(shards, cache_dir, defers_tokenizer=defers_tokenizer)
+                found = cls._open_gguf(shards, cache_dir, defers_tokenizer=defers_tokenizer)
+            found._opened_prints = prints
+            return found
         require_generator(kind_of_directory(directory), directory)
         if not directory.is_dir():
             require_intact_blob(directory)
@@ -149,13 +154,16 @@ class Checkpoint(WeightSource):
         for path in [*small_files(directory), directory / INDEX_FILE]:
             if path.is_file():
                 refuse_pointer(path)
+        prints = fingerprint(small_files(directory))
         if (config := load_config(directory)).model_type in _ASSISTANTS:
             raise CheckpointError(f"{directory} only drafts tokens for a Gemma 4 model: name it with --draft-model")
         architecture = Architecture(config, str(directory))
         check_old_gptq(directory, architecture.quantization.config)
         files = MlxFiles(directory)
+        prints += fingerprint(list(files.paths))
         architecture.quantization.check_mlx(architecture.family, str(directory), turned=files.turned)
         found = cls(directory, architecture, files, str(directory))
+        found._opened_prints = prints
         found._check_tensors()
         return found
 
@@ -220,10 +228,10 @@ class Checkpoint(WeightSource):
         """
         if self._manifest is None and (cache_dir is None or not self.recall_manifest(cache_dir)):
             prints = self._fingerprint()
-            if self._first_prints is None:
+            if not self._is_provisional:
                 self._require_intact_blobs(progress)
             found = compute_manifest(self, progress, self._checks, pause)
-            self._require_unchanged()
+            self.require_unchanged()
             if cache_dir is not None:
                 remember(cache_dir, self.directory, prints, found, self._checks)
             self._manifest = found
@@ -233,35 +241,38 @@ class Checkpoint(WeightSource):
     def recall_manifest(self, cache_dir: Path) -> bool:
         """Load the `manifest` if it is cached, and return whether it is known now. Raises as that does."""
         if self._manifest is None and self._deferred is None:  # New small files have no cached manifest.
-            self._require_unchanged()
+            self.require_unchanged()
             self._manifest = recall(cache_dir, self.directory, self._fingerprint(), self.layout, self._checks)
         return self._manifest is not None
 
     def provisional_manifest(self) -> Manifest:
-        """Return a manifest whose digests only identify the files as they are now, which takes no reading of them.
+        """Return a manifest whose digests only identify the files that were opened, which takes no reading of them.
 
-        `manifest` then refuses files that have changed, so its digest is that of whatever has been read meanwhile.
+        Nothing verifies the reads that follow, so call `require_unchanged` before using what they return. `manifest`
+        does that too, so its digest is that of whatever has been read meanwhile.
 
         Raises:
-            CheckpointError: A file cannot be read.
+            CheckpointError: A file cannot be read, or has changed since it was opened.
         """
-        self._first_prints = self._own_fingerprint()
+        self._is_provisional = True
+        self.require_unchanged()
         self._require_intact_blobs(None)
-        stamp = digest_of(ascii((self.origin, self._first_prints)).encode())
+        stamp = digest_of(ascii((self.origin, self._opened_prints)).encode())
         return make_manifest(self, stamp, dict.fromkeys(self.experts(), stamp), has_files=False)
 
     def _require_intact_blobs(self, progress: Progress | None) -> None:
         for path in self.files.paths:
             require_intact_blob(path, progress)
 
-    def _require_unchanged(self) -> None:
-        if self._first_prints is not None and self._first_prints != self._own_fingerprint():
-            raise CheckpointError(f"{self.origin} has changed since it was loaded")
+    def require_unchanged(self) -> None:
+        """Raise `CheckpointError` if it has a `provisional_manifest`, and a file has changed since it was opened."""
+        if self._is_provisional and self._opened_prints != self._own_fingerprint():
+            raise CheckpointError(f"{self.origin} has changed since it was opened: try again once it is fully written")
 
     @property
     def is_identified(self) -> bool:
         """Whether it has a `manifest` or a `provisional_manifest`."""
-        return self._manifest is not None or self._first_prints is not None
+        return self._manifest is not None or self._is_provisional
 
     def adopt_digests(self, other: Checkpoint, cache_dir: Path) -> None:
         """Cache this model's manifest without reading its weights, given a model that has read the same bytes."""

@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import trio
 
@@ -59,6 +60,10 @@ def first_use_bytes(checkpoint: Checkpoint, needs: ModelNeeds, settings: NodeSet
     return weight_bytes if gpus and may_write_files(settings.packed_copy, is_from_peers=False) else 0
 
 
+class _AwaitedError(Exception):
+    """Ends work on a thread of low priority, because an unload has begun to wait for it."""
+
+
 class FirstUse:
     """The work that such a load has left for later."""
 
@@ -69,6 +74,8 @@ class FirstUse:
         self._waiting = trio.CancelScope()
         self._done = trio.Event()
         self._is_stopped = False
+        self._is_awaited = False
+        self._has_low_priority = False
         self._yields_until_s = time.monotonic() + _BUSY_S_MAX
         model.is_hashed = False
 
@@ -90,6 +97,7 @@ class FirstUse:
 
     async def finish(self) -> None:
         """Wait until `run` has ended. Otherwise a model that is always unloaded at once would never get its files."""
+        self._is_awaited = True
         self._waiting.cancel()
         await self._done.wait()
 
@@ -131,10 +139,24 @@ class FirstUse:
             time.sleep(_LOOK_S)
         if self._is_stopped:
             raise CheckpointError("the node is stopping")
+        if self._is_awaited and self._has_low_priority:
+            raise _AwaitedError
 
     async def _in_background[T](self, work: Callable[[], T]) -> T:
-        """Run a function on a thread of its own, whose low priority the threads that it starts inherit."""
-        pool = ThreadPoolExecutor(1, "meshmoe-first-use", system.lower_thread_priority)
+        """Run a repeatable function at low priority, unless an unload waits for it.
+
+        On a busy machine, that unload and the next load would wait for minutes. A thread cannot raise its priority
+        again, so the function then starts over on another.
+        """
+        if not self._is_awaited:
+            with suppress(_AwaitedError):
+                return await self._on_thread(work, has_low_priority=True)
+        return await self._on_thread(work, has_low_priority=False)
+
+    async def _on_thread[T](self, work: Callable[[], T], *, has_low_priority: bool) -> T:
+        """Run a function on a thread of its own, whose priority the threads that it starts inherit."""
+        self._has_low_priority = has_low_priority
+        pool = ThreadPoolExecutor(1, "meshmoe-first-use", system.lower_thread_priority if has_low_priority else None)
         try:
             return await trio.to_thread.run_sync(pool.submit(work).result, abandon_on_cancel=True)
         except trio.Cancelled:

@@ -268,6 +268,8 @@ class _LoneLoader:
             await runner.reserve(self._least_bytes(can_page=False))
         loader = Reloader(plan.model, plan.files, plan.pool, opened.conditions, engine.is_computing)
         await _load_experts(plan, loader)
+        if isinstance(checkpoint := plan.source.source, Checkpoint):  # Otherwise it could be a mix of two versions.
+            await trio.to_thread.run_sync(checkpoint.require_unchanged, abandon_on_cancel=True)
         assert runner.kv_cache is not None
         plan.track_weights(runner.account, engine, runner.kv_cache, loader, has_budget=self._has_budget)
         await upload_weights(engine)

@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import threading
+import time
 
 import pytest
 import torch
@@ -17,7 +19,7 @@ from meshmoe.model.gguf import files
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native import packed_files
 from meshmoe.native.matrix import pack, plain_matrix
-from meshmoe.node.local import first_use
+from meshmoe.node.local import first_use, loading
 from tests.emulated_gpu.device import EmulatedGpu
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.local.serving_support import until
@@ -183,6 +185,59 @@ async def test_a_new_models_tokenizer_is_converted_after_its_trunk_is_packed(tmp
     assert steps == ["trunk", "tokenizer"]
 
 
+@pytest.mark.parametrize("stage", ["_hash", "write"])
+@in_trio
+async def test_an_unload_never_waits_for_a_thread_of_low_priority(tmp_path, hashed, monkeypatch, stage):
+    monkeypatch.setattr(first_use, "_IDLE_S", 0.01)
+    thread = threading.local()
+    monkeypatch.setattr(system, "lower_thread_priority", lambda: setattr(thread, "is_low", True))
+    works = []
+    run = first_use.FirstUse.run
+    monkeypatch.setattr(first_use.FirstUse, "run", lambda work: works.append(work) or run(work))
+    owner = first_use.FirstUse if stage == "_hash" else packed_files.DeferredFiles
+    original = getattr(owner, stage)
+    were_low = []
+
+    def starved(*given):
+        were_low.append(hasattr(thread, "is_low"))
+        while were_low[-1]:
+            works[0]._yield_to_requests()
+            time.sleep(0.01)
+        return original(*given)
+
+    monkeypatch.setattr(owner, stage, starved)
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1)
+    async with open_test_mesh(tmp_path) as mesh:
+        _, client = await start(mesh, path)
+        tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
+        await until(lambda: were_low)
+        await unload(client)
+        assert were_low == [True, False]
+        assert list(tmp_path.glob(f"cache/{PACKED}/*/0*"))
+
+
+@pytest.mark.parametrize("step", ["first_use_bytes", "_load_on_any_device"])
+@in_trio
+async def test_a_file_that_is_overwritten_during_its_first_load_gives_no_answer(tmp_path, hashed, monkeypatch, step):
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1)
+    content = path.read_bytes()
+    original = getattr(loading, step)
+
+    def overwrite_after(*given):
+        result = original(*given)
+        path.write_bytes(content[:-4096] + bytes(4096))
+        return result
+
+    async with open_test_mesh(tmp_path) as mesh:
+        _, client = await start(mesh, path)
+        with monkeypatch.context() as patch:
+            patch.setattr(loading, step, overwrite_after)
+            refused = await complete(client, "m", prompt=PROMPT[:3])
+        assert "has changed since it was opened" in refused.text
+        path.write_bytes(content)
+        assert tokens_of(await complete(client, "m", prompt=PROMPT[:3]))
+
+
 def test_the_tokenizer_of_a_new_model_is_converted_only_when_it_is_needed(tmp_path):
     path = small_gguf(tmp_path / "m.gguf", "Q4_0")
     opened = Checkpoint.open(path, cache_dir=tmp_path / "cache", defers_tokenizer=True)
@@ -198,7 +253,7 @@ def test_a_file_that_changes_before_it_is_hashed_gets_no_digest(tmp_path):
     opened = Checkpoint.open(path, cache_dir=tmp_path / "cache")
     opened.provisional_manifest()
     os.truncate(path, path.stat().st_size + 1)
-    with pytest.raises(CheckpointError, match="has changed since it was loaded"):
+    with pytest.raises(CheckpointError, match="has changed since it was opened"):
         opened.manifest(cache_dir=tmp_path / "cache")
     assert not list(tmp_path.glob("cache/*.msgpack"))
 
