@@ -49,7 +49,7 @@ _WEIGHTS = {
 _HEX = "[0-9a-f]"
 _DIGEST = _HEX * 40
 _KV_FOLDER = _HEX * 24
-_BY_DIGEST = ("gguf", "encoders", "trunks")
+_BY_DIGEST = ("gguf", "headers", "encoders", "trunks")
 
 _CACHES = (
     f"{_DIGEST}.msgpack",

@@ -44,6 +44,7 @@ from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorP
 from meshmoe.model.gguf import inkling, ollama
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.header import Header
+from meshmoe.model.gguf.header_cache import metadata_without_vocabulary
 from meshmoe.model.gguf.merges import add_merges_to_file
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.reuse import write_converted
@@ -148,7 +149,8 @@ def gguf_name(path: Path) -> str:
 def read_metadata(path: Path, *, vocabulary: bool = True) -> dict[str, Any]:
     """Read a GGUF file's `Header.metadata`. Returns an empty dict if the file is unreadable."""
     with suppress(OSError, struct.error, ValueError, KeyError), path.open("rb") as file:
-        return Header(file, path.stat().st_size).metadata(vocabulary=vocabulary)
+        header = Header(file, path.stat().st_size)
+        return header.metadata() if vocabulary else metadata_without_vocabulary(header, file, path)
     return {}
 
 
@@ -222,7 +224,9 @@ class GgufFiles(TensorFiles):
         try:
             with path.open("rb") as file:
                 header = Header(file, size_bytes)
-                metadata = header.metadata(vocabulary=self._has_vocabulary)
+                metadata = (
+                    header.metadata() if self._has_vocabulary else metadata_without_vocabulary(header, file, path)
+                )
                 tensors = [header.tensor() for _ in range(header.tensor_count)]
                 alignment = metadata.get("general.alignment", 32)
                 begin = -(-file.tell() // alignment) * alignment
