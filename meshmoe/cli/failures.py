@@ -80,10 +80,11 @@ def import_torch() -> None:
 
 
 def import_node() -> None:
-    """Import all that a node does. The process then takes as much memory as a node without a model."""
+    """Import all that a node does. The process then takes about as much memory as a node without a model."""
     import_torch()
     for module in ("meshmoe.model.quick_imports", "meshmoe.api.http.server"):  # The first speeds up the second.
         importlib.import_module(module)
+    importlib.import_module("networkx")  # A node imports it when it opens a shared model.
 
 
 def _report(error: BaseException) -> int:

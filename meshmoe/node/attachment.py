@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -276,6 +277,7 @@ class _MeshLoader:
     async def load_trunk(self, stack: AsyncExitStack) -> LoadedModel:
         node = self._node
         await self._make_room()
+        await trio.to_thread.run_sync(importlib.import_module, "networkx")  # Planning would block the loop for that.
         await trio.to_thread.run_sync(node.custody_file.change_to, self._attachment.key.digest)
         is_alone = not node.settings.peers and not self._network.membership.present() and self._source.store is None
         # A CPU serves early instead, and loads the experts of its requests first.

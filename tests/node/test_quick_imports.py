@@ -34,3 +34,20 @@ def test_the_models_of_transformers_are_scanned_once_and_again_after_damage(tmp_
     cache = tmp_path / "meshmoe" / "imports"
     cache.write_bytes(cache.read_bytes()[:1000])
     assert start() == ["1", rest]
+
+
+NODE_IMPORTS = """
+import sys
+import meshmoe.cli.serve, meshmoe.model.quick_imports, meshmoe.api.http.server
+print(*sys.modules)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="imports are lazy from Python 3.15 on")
+def test_a_start_imports_a_bounded_number_of_modules():
+    modules = subprocess.check_output([sys.executable, "-c", NODE_IMPORTS], text=True).split()
+    packages = [name.partition(".")[0] for name in modules]
+    assert not {"networkx", "sympy", "scipy", "gguf", "pypdfium2"}.intersection(packages)
+    assert packages.count("meshmoe") <= 800
+    assert len(modules) <= 2900

@@ -20,6 +20,8 @@ A plan only says where weights should be. Custody decides when they may be dropp
 
 from __future__ import annotations
 
+__lazy_modules__ = ["networkx"]
+
 import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -5,6 +5,8 @@ All speeds in it are classes (`meshmoe.mesh.speed_classes`), and its nodes are s
 
 from __future__ import annotations
 
+__lazy_modules__ = ["networkx"]
+
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -88,6 +90,10 @@ class MovingSignal:
         return now - self._began_s if now < self._until_s else 0.0
 
 
+type _Graph = nx.Graph[NodeId]
+"""A dataclass looks up the names in its annotations, which would import networkx."""
+
+
 @dataclass(frozen=True)
 class PlannerView:
     """The view of the mesh that one node plans with.
@@ -106,7 +112,7 @@ class PlannerView:
         cramped: The nodes whose KV cache is too small for a group's member, which keeps that of all running requests.
     """
 
-    graph: nx.Graph[NodeId]
+    graph: _Graph
     plans: Mapping[NodeId, Plan]
     demand: Mapping[NodeId, Floats]
     use: OwnUse

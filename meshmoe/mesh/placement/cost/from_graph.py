@@ -5,6 +5,8 @@ Two machines without a direct link use the fastest path through others.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["networkx"]
+
 import math
 from collections.abc import Sequence
 from dataclasses import replace
