@@ -43,18 +43,20 @@ class _Streak:
 
     def __init__(self) -> None:
         self.values: list[float] = []
-        self._began_s = 0.0
+        self._lasted_s = 0.0
+        self._sampled_s = 0.0
 
     def add(self, value: float, now: float, *, disagrees: bool) -> float | None:
         """Record a sample. Returns the median once the samples have disagreed for `LASTING_S`, and begins anew."""
         if not disagrees:
             self.values.clear()
             return None
-        if not self.values:
-            self._began_s = now
+        # A longer gap shows nothing, because the machine may have been suspended, or its clock may have jumped.
+        self._lasted_s = self._lasted_s + min(_SAMPLE_S, now - self._sampled_s) if self.values else 0.0
+        self._sampled_s = now
         self.values.append(value)
         # A burst of other work must move nothing: test_spells_of_other_work_change_no_class.
-        if now < self._began_s + LASTING_S:
+        if self._lasted_s < LASTING_S:
             return None
         found = median(self.values)
         self.values.clear()
@@ -69,8 +71,8 @@ class Slowdown:
         is_faster: Whether steps have lastingly been far faster, so that the measurement must have been disturbed.
     """
 
-    def __init__(self) -> None:
-        self.factor = 1.0
+    def __init__(self, factor: float = 1.0) -> None:
+        self.factor = factor
         self.is_faster = False
         self._other = _Streak()
         self._faster = _Streak()
@@ -82,7 +84,8 @@ class Slowdown:
         self._was_used = self._was_used or is_in_use
         if self._other.values:
             return now >= self._sampled_s + _CONFIRM_S
-        return now >= self._sampled_s + _SAMPLE_S and (self._was_used or self.factor > 1)
+        is_needed = self._was_used or self.factor > 1 or bool(self._faster.values)
+        return is_needed and now >= self._sampled_s + _SAMPLE_S
 
     def add(self, factor: float, now: float) -> None:
         """Record that steps have just taken so many times as long as measured, at ``now`` monotonic seconds."""

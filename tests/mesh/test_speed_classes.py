@@ -1,6 +1,6 @@
 """A class changes only when times have been twice as long for two minutes, and changes back in the same way."""
 
-from itertools import groupby
+from itertools import accumulate, groupby
 from random import Random
 
 import pytest
@@ -80,3 +80,14 @@ def test_a_link_becomes_worse_after_two_minutes_and_better_at_once():
     link = SteadyLink()
     found = [link.update(*(wireless if 10 <= now < 200 else wired), now) for now in range(201)]
     assert (found[125], found[135], found[200]) == (wired, wireless, wired)
+
+
+@given(st.lists(st.floats(2, 1e6), min_size=1, max_size=6))
+def test_time_without_samples_does_not_make_a_slowdown_lasting(pauses_s):
+    """A machine that is suspended, or whose clock jumps, may well be slow just before and just after that."""
+    slowdown = Slowdown()
+    link = SteadyLink()
+    wired = link.update(0.3e-3, 125e6, 0.0)
+    for now in accumulate(pauses_s):
+        slowdown.add(50.0, now)
+        assert (slowdown.factor, link.update(50e-3, 1e6, now)) == (1, wired)

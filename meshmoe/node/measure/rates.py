@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from functools import cached_property
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import trio
 from meshmoe import __version__
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.placement.cost.gpu_memory import usual_miss_shares
+from meshmoe.mesh.speed_classes import Slowdown
 from meshmoe.node.measure.calibration import ExpertTimes, Measurement
 from meshmoe.node.measure.gpu_misses import GpuMisses
 from meshmoe.node.measure.gpu_prefill import GpuPrefill
@@ -54,6 +56,7 @@ class MeasuredRates:
         self._engine = engine
         self._placement = placement
         self._file = file
+        self._writing = trio.Lock()
         self._disk = disk
         self._watch = speeds.speed_watch(engine) if placement.model.layer_bytes >= _WATCHED_LAYER_BYTES else None
         self._is_final = False
@@ -61,6 +64,7 @@ class MeasuredRates:
         self._setup = self._describe_setup()
         if file.at_start is not None and file.at_start.setup == self._setup:
             self._restore(file.at_start)
+        self._stored_slowdown = self.slowdown
 
     @property
     def slowdown(self) -> float:
@@ -68,21 +72,24 @@ class MeasuredRates:
         return 1.0 if self._watch is None else self._watch.slowdown.factor
 
     def _describe_setup(self) -> str:
-        """Describe what the speeds depend on: the release, the CPU and its threads, the GPU, and the weights' form."""
+        """Describe what the speeds depend on: the release, the backend, the CPU, the GPU, and the weights' form."""
         backend = self._engine.backend
         gpu_name = "" if backend.gpu is None else backend.gpu.name
-        return (
-            f"{__version__}; {self.cpu_kind}; {backend.threads.size}; {gpu_name}; {self._placement.model.total_bytes}"
-        )
+        hardware = f"{self.cpu_kind}; {backend.threads.size}; {gpu_name}"
+        return f"{__version__}; {type(backend).__name__}; {hardware}; {self._placement.model.total_bytes}"
+
+    def _describe_disk(self) -> bytes:
+        return b"" if self._disk is None else os.fsencode(self._disk)
 
     def _restore(self, stored: Speeds) -> None:
         self.times = stored.times
         self.memory_rows_per_s = stored.memory_rows_per_s
         self.gpu_prefill = stored.gpu_prefill
-        self.disk_bytes_per_s = 0 if self._disk is None else stored.disk_bytes_per_s
+        self.disk_bytes_per_s = stored.disk_bytes_per_s if stored.disk == self._describe_disk() else 0
         self._is_final = stored.is_final
         if self._watch is not None:
             self._watch.usual_s.update(stored.trials_s)
+            self._watch.slowdown = Slowdown(stored.slowdown)
 
     async def _store(self) -> None:
         # Times from the middle of a move are far too long, and the next process might never be idle to correct them.
@@ -96,8 +103,19 @@ class MeasuredRates:
             gpu_prefill=self.gpu_prefill,
             disk_bytes_per_s=self.disk_bytes_per_s,
             trials_s={} if self._watch is None else dict(self._watch.usual_s),
+            disk=self._describe_disk(),
+            slowdown=self.slowdown,
         )
-        await trio.to_thread.run_sync(self._file.write, speeds)
+        self._stored_slowdown = speeds.slowdown
+        async with self._writing:
+            await trio.to_thread.run_sync(self._file.write, speeds)
+
+    async def _store_slowdowns(self) -> None:
+        """Store each new class, so that a node that keeps restarting does not alternate between two."""
+        while True:
+            await next_beat(_REVIEW_S)
+            if self.slowdown != self._stored_slowdown:
+                await self._store()
 
     async def run(self) -> None:
         """Measure the speeds unless they are stored, and watch for a lasting slowdown, until cancelled."""
@@ -105,8 +123,9 @@ class MeasuredRates:
             if self._watch is not None:
                 layer_bytes = self._placement.model.layer_bytes
                 nursery.start_soon(self._watch.run, layer_bytes, lambda: self.read_bytes_per_s, self._may_sample)
+                nursery.start_soon(self._store_slowdowns)
             if not self.disk_bytes_per_s:
-                nursery.start_soon(self._measure_disk)
+                nursery.start_soon(self._measure_and_store_disk)
             if self._engine.backend.gpu is not None:
                 await self._calibrate_until_gpu_failure()
             await self._calibrate()
@@ -126,9 +145,12 @@ class MeasuredRates:
         self.gpu_prefill = GpuPrefill()
         self._is_final = False
         self._setup = self._describe_setup()
+        if self._watch is not None:
+            self._watch.slowdown = Slowdown()
+            self._watch.usual_s.clear()
 
     async def _calibrate(self) -> None:
-        """Measure until the speeds are final, and once more if they turn out to be wrong or incomplete."""
+        """Measure until the speeds are final, and once more for each reason to doubt them."""
         placement = self._placement
         if self.times is None:
             async for times in self._speeds.provisional_times(
@@ -139,14 +161,18 @@ class MeasuredRates:
             await self._measure_when_idle()
         if self._watch is None and self._engine.backend.gpu is None:
             return
-        while not self._is_in_doubt():
+        doubts = [self._is_faster_than_measured, self._lacks_a_speed]
+        while doubts:
             await next_beat(_REVIEW_S)
-        await self._measure_when_idle()
+            if (doubt := next((one for one in doubts if one()), None)) is not None:
+                doubts.remove(doubt)
+                await self._measure_when_idle()
 
-    def _is_in_doubt(self) -> bool:
-        """Return whether steps are far faster than measured, or experts have come to a device that had none."""
-        if self._watch is not None and self._watch.slowdown.is_faster:
-            return True
+    def _is_faster_than_measured(self) -> bool:
+        return self._watch is not None and self._watch.slowdown.is_faster
+
+    def _lacks_a_speed(self) -> bool:
+        """Return whether experts have come to a device that had none when it was measured."""
         gpu = self._engine.backend.gpu
         if gpu is None or self.times is None:
             return False
@@ -175,6 +201,7 @@ class MeasuredRates:
         if not is_first:  # The first request may be waiting.
             await self._measure_disk()
             if self._watch is not None:
+                # The class lags by two minutes, and says nothing about a machine that has just become idle.
                 await self._watch.time_usual_trial()
         self._is_final = measured.is_final
         await self._store()
@@ -183,6 +210,11 @@ class MeasuredRates:
         if self._disk is not None:
             bytes_per_s = await trio.to_thread.run_sync(self._speeds.disk_bytes_per_s, self._disk)
             self.disk_bytes_per_s = max(self.disk_bytes_per_s, bytes_per_s)  # Other reads can only lower it.
+
+    async def _measure_and_store_disk(self) -> None:
+        await self._measure_disk()
+        if self.disk_bytes_per_s:
+            await self._store()
 
     async def measure_gpu_prefill(self) -> None:
         """Measure the GPU's prefill unless that is stored. Call it once its kernels are compiled."""

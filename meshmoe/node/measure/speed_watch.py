@@ -28,6 +28,10 @@ _logger = logging.getLogger(__name__)
 _TRIAL_S = 0.1
 """The least time of a sample. A shorter one would end within its time slice, however busy the machine is."""
 
+_UNUSED_TRIAL_S = 600.0
+"""The interval between the trial steps of an unused machine. The routes may avoid it only because it was measured on
+battery or beside a game on its GPU, and then no real step would ever show that it is faster."""
+
 
 class SpeedWatch:
     """Keeps a `Slowdown` current.
@@ -51,17 +55,28 @@ class SpeedWatch:
             may_sample: Returns False while weights move, and while nobody needs the result.
         """
         engine = self._engine
-        slowdown = self.slowdown
         work = engine.backend.work
+        sampled_s = trio.current_time()
         while True:
             await next_beat(1.0)
+            now = trio.current_time()
             is_in_use = engine.is_computing() or engine.serves_sequences
             if not may_sample():
-                slowdown.interrupt()
-            elif slowdown.is_due(trio.current_time(), is_in_use=is_in_use):
+                self.slowdown.interrupt()
+            elif self.slowdown.is_due(now, is_in_use=is_in_use):
+                sampled_s = now
                 before = work
                 work = engine.backend.work
                 await self._sample(_real_factor(before, work, layer_bytes, bytes_per_s()))
+            elif now >= sampled_s + _UNUSED_TRIAL_S:
+                sampled_s = now
+                await self._check_whether_faster()
+
+    async def _check_whether_faster(self) -> None:
+        """Sample an unused machine. If it is slow, that harms nobody, and must move nothing."""
+        factor = await self.trial_factor()
+        if factor is not None and factor <= 1 / SLOW_FACTOR:
+            self.slowdown.add(factor, trio.current_time())
 
     async def _sample(self, factor: float | None) -> None:
         if factor is None or factor >= SLOW_FACTOR:
@@ -80,16 +95,19 @@ class SpeedWatch:
         byte_s, kind = found
         if kind in self.usual_s:
             return byte_s / self.usual_s[kind]
-        await self.time_usual_trial()
+        await self.time_usual_trial(self.slowdown.factor)
         return None
 
-    async def time_usual_trial(self) -> None:
-        """Measure what a trial step usually takes. One that is unusually fast must not make all others seem slow."""
+    async def time_usual_trial(self, slowdown: float = 1.0) -> None:
+        """Measure what a trial step usually takes, on a machine that now takes ``slowdown`` times as long as usual.
+
+        One step that is unusually fast must not make all others seem slow, so the median counts.
+        """
         trials = [await self._trial() for _ in range(3)]
         if None in trials:
             return
         byte_s, kind = sorted(filter(None, trials))[1]
-        self.usual_s[kind] = min(byte_s / self.slowdown.factor, self.usual_s.get(kind, math.inf))
+        self.usual_s[kind] = min(byte_s / slowdown, self.usual_s.get(kind, math.inf))
 
     async def _trial(self) -> tuple[float, str] | None:
         with suppress(MeshmoeError, MemoryError):  # An expert was dropped meanwhile, or the GPU has failed.

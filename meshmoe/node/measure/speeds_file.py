@@ -28,6 +28,8 @@ class Speeds(msgspec.Struct, frozen=True):
         gpu_prefill: The speeds of the GPU's prefill.
         disk_bytes_per_s: The read rate of the disk that the node pages from; 0 if unknown.
         trials_s: See `SpeedWatch.usual_s`.
+        disk: The directory in which the disk was timed.
+        slowdown: See `Slowdown.factor`. A restart does not make a slow machine fast.
     """
 
     setup: str
@@ -37,6 +39,8 @@ class Speeds(msgspec.Struct, frozen=True):
     gpu_prefill: GpuPrefill
     disk_bytes_per_s: int
     trials_s: dict[str, float]
+    disk: bytes = b""
+    slowdown: float = 1.0
 
 
 class SpeedsFile:

@@ -9,11 +9,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshmoe.engine.backends.base import Work
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.speed_classes import speed_class
 from meshmoe.node.measure import calibration
 from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.cpu_contention import CpuTimes
 from meshmoe.node.measure.rates import MeasuredRates
+from meshmoe.node.measure.speed_watch import SpeedWatch
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.speeds_file import SpeedsFile
 from tests.node.speeds import FixedSpeeds
@@ -32,6 +35,7 @@ class Machine(FixedSpeeds):
 
     def __init__(self, directory, *, loaded_s=0.0, others_s=0.0, requests_s=0.0, threads=1, gpu=None):
         self.directory = directory
+        self.disk = directory
         self.loaded_s = loaded_s
         self.others_s = others_s
         self.measured = []
@@ -59,7 +63,7 @@ class Machine(FixedSpeeds):
         return ExpertTimes(slower, slower, gpu_byte_s=math.inf if engine.backend.gpu is None else 0.1)
 
     def run(self, seconds, meanwhile=trio.sleep_forever):
-        rates = MeasuredRates(self, self.engine, self, SpeedsFile(self.directory, "digest"), self.directory)
+        rates = MeasuredRates(self, self.engine, self, SpeedsFile(self.directory, "digest"), self.disk)
 
         async def main():
             with trio.move_on_after(seconds):
@@ -70,6 +74,32 @@ class Machine(FixedSpeeds):
 
         trio.run(main, clock=MockClock(autojump_threshold=0))
         return rates
+
+
+class WatchedMachine(Machine):
+    """A machine that takes ``slower(now)`` times as long as it could. It has no real steps that could be compared."""
+
+    model = ModelBytes(np.full((2, 4), 4 << 20), 1000, 64, 2)
+    observer = SimpleNamespace(may_sample=lambda _: True)
+
+    def __init__(self, directory, slower, *, is_used=True, **others):
+        super().__init__(directory, **others)
+        self.slower = slower
+        self.trials = 0
+        self.engine.backend.work = Work()
+        self.engine.serves_sequences = is_used
+        self.engine.compute = SimpleNamespace(run=self.trial)
+
+    def speed_watch(self, engine):
+        return SpeedWatch(engine)
+
+    async def trial(self, *_):
+        self.trials += 1
+        return self.slower(trio.current_time()), "CPU" if self.engine.backend.gpu is None else "GPU"
+
+    async def measure(self, engine):
+        times = await super().measure(engine)
+        return times._replace(byte_s=self.slower(trio.current_time()))
 
 
 @pytest.fixture
@@ -98,6 +128,31 @@ def test_other_threads_are_measured_anew(machine):
     again = machine(threads=2)
     again.run(100)
     assert again.measured
+
+
+def test_another_backend_is_measured_anew(machine):
+    class OtherBackend(SimpleNamespace):
+        pass
+
+    machine().run(100)
+    again = machine()
+    again.engine.backend = OtherBackend(**vars(again.engine.backend))
+    again.run(100)
+    assert again.measured
+
+
+def test_another_disk_is_measured_anew(machine, tmp_path):
+    machine().run(100)
+    again = machine()
+    again.disk = tmp_path / "slow"
+    again.disk_bytes_per_s = lambda _: 1000
+    assert again.run(100).disk_bytes_per_s == 1000
+    assert not again.measured
+
+
+def test_a_node_works_although_its_speeds_cannot_be_stored(machine, tmp_path):
+    (tmp_path / "speeds").write_text("a file in place of the directory")
+    assert machine().run(100).times.byte_s == 1
 
 
 @pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"not msgpack"])
@@ -134,3 +189,46 @@ def test_a_machine_whose_gpu_fails_is_measured_anew(machine):
 
     assert failing.run(200, fail).times.gpu_byte_s == math.inf
     assert max(failing.measured) > 100
+
+
+@pytest.fixture
+def watched(machine, tmp_path):
+    return partial(WatchedMachine, tmp_path)
+
+
+def test_an_unused_machine_that_was_measured_on_battery_is_measured_again(watched):
+    assert watched(lambda _: 4.0, is_used=False).run(100).times.byte_s == 4
+    assert watched(lambda _: 1.0, is_used=False).run(900).times.byte_s == 1
+
+
+def test_an_unused_machine_keeps_its_class_while_it_is_slow(watched):
+    unused = watched(lambda now: 1.0 if now < 100 else 5.0, is_used=False)
+    assert unused.run(3600).slowdown == 1
+    assert unused.trials < 10
+
+
+@pytest.mark.parametrize("idle_s", [410, 450, 500])
+def test_a_machine_recovers_although_it_is_first_idle_while_its_class_is_slow(watched, idle_s):
+    def busy():
+        return watched(lambda now: 5.0 if 100 < now < 400 else 1.0, requests_s=idle_s)
+
+    assert busy().run(399).slowdown == speed_class(5)
+    assert busy().run(1000).slowdown == 1
+
+
+def test_restarts_do_not_change_the_class_of_a_machine_that_stays_slow(watched):
+    assert watched(lambda now: 1.0 if now < 100 else 5.0).run(400).slowdown == speed_class(5)
+    assert [watched(lambda _: 5.0).run(seconds).slowdown for seconds in (1, 60, 300)] == [speed_class(5)] * 3
+    assert watched(lambda _: 1.0).run(150).slowdown == 1
+    assert watched(lambda _: 1.0).run(1).slowdown == 1
+
+
+def test_the_cpu_does_not_inherit_the_slowdown_of_a_gpu_that_has_failed(watched):
+    gpu = SimpleNamespace(name="H200", experts=8)
+    failing = watched(lambda now: 5.0 if 100 < now < 400 else 1.0, gpu=gpu)
+
+    async def fail():
+        await trio.sleep(400)
+        failing.engine.backend.gpu = None
+
+    assert failing.run(1000, fail).slowdown == 1
