@@ -318,7 +318,8 @@ class Planner:
             return False
         mesh, current = self._placement(view)
         # Only the experts in demand can have changed the price: test_a_drift_away_from_the_plan_causes_a_planning_pass.
-        return SETTINGS.is_faster(self._planned_cost_s(), cost_s(mesh, current, current))
+        # Each of the two prices comes from another sample of the demand, so each gets the margin for its noise.
+        return SETTINGS.is_faster(self._planned_cost_s(), (1 - SETTINGS.margin) * cost_s(mesh, current, current))
 
     def _is_back(self, now: float) -> bool:
         """Return whether the nodes and plans are those from before a recent restart."""
