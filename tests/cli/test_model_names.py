@@ -95,7 +95,7 @@ def test_info_describes_the_model_that_the_node_serves(served, invoke, tmp_path,
     ("ram_mib", "hosts", "words"),
     [
         (1000, "ab", "2,048 tokens, and also if"),
-        (1000, "aa", "a context of 2,048 tokens ("),
+        (1000, "aa", "an estimated context of 2,048 tokens ("),
         (10, "ab", "is missing"),
         (1, "ab", "trunk is too large"),
     ],

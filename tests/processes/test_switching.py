@@ -147,7 +147,7 @@ def test_tiny_models(tmp_path: Path) -> None:
             state = mesh.directory / "attic" / "state"
             remove = partial(scenario.command, "attic", "rm", REPO, "--state", str(state))
             refused = await remove()
-            assert (refused.returncode, "is in use" in refused.stderr) == (2, True)
+            assert (refused.returncode, f"the mesh shares {REPO}" in refused.stderr) == (2, True)
             await scenario.use("attic", str(first))
             assert (await scenario.command("attic", "model", "unshare", REPO)).returncode == 0
             assert list(state.glob("models/*/experts/*"))

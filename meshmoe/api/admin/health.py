@@ -62,7 +62,7 @@ async def _problem(node: Node, name: str) -> str:
     selection = await registry.select(name) if is_alias else registry.select_listed(name)
     if not selection.is_mesh_model:
         return "" if selection.peers else await _local_problem(node, selection)
-    waiting = {model.digest: model for model in node.switcher.ledger.waiting_models}
+    waiting = {model.digest: model for model in registry.mesh.switcher.ledger.waiting_models}
     if selection.shared is None or selection.shared.digest not in waiting or node.network is None:
         return _shared_problem(node)
     return turn_problem(waiting[selection.shared.digest], node.network)
