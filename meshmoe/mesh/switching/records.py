@@ -329,6 +329,20 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         """The shared models whose turn it is not."""
         return [one.ref for one in self.shared_models if one.ref.digest != self.model_digest]
 
+    def replaced_digests(self) -> set[str]:
+        """Return the digests of the downloads that a complete update has replaced, so that nodes may delete them.
+
+        A name without an owner, as earlier releases stored, may belong to several models, which are all kept.
+        """
+        if self.preparing or self.loading:
+            return set()
+        shared = [one.ref for one in self.shared_models]
+        updated = {(ref.name, ref.hub_name) for ref in shared if ref.origin and "/" in ref.name}
+        listed = [one.model.ref for one in self._listed() if one.model is not None]
+        replaced = {ref.digest for ref in listed if ref.origin and (ref.name, ref.hub_name) in updated}
+        retried = [switch.model for switch in (self.decided, self.proposed) if switch is not None]
+        return replaced - {ref.digest for ref in (*shared, *retried)}
+
     @property
     def preparing(self) -> Switch | None:
         """The proposal that nodes are preparing for, if there is one."""

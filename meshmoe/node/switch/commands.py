@@ -24,7 +24,7 @@ from meshmoe.core.ids import NodeId, in_words
 from meshmoe.library.finding import former_names
 from meshmoe.library.history import KnownModel
 from meshmoe.library.hub.staging import download_digest
-from meshmoe.library.matching import Match, resolve
+from meshmoe.library.matching import Match, exact_form, resolve
 from meshmoe.loading.closing import close_weights, closed_on_error
 from meshmoe.loading.source import open_model
 from meshmoe.mesh.switching.machine import (
@@ -270,6 +270,7 @@ class SwitchCommands:
             except (ConfigError, HubAccessError, UnknownModelError) as error:
                 advice = "The nodes need that when they start; `meshmoe pull NAME` instead downloads all of it here"
                 raise type(error)(f"{error}. {advice}") from None
+            ref = self._as_spelled(ref)
             models = [one.ref for one in self._files.history.models]
             for known in [one for one in models if one.origin == ref.origin or one.files == ref.files]:
                 if known.digest == self._require_model().digest:
@@ -278,6 +279,13 @@ class SwitchCommands:
                     self._files.keep_open(known.digest, candidate)
                     return self._as_listed(msgspec.structs.replace(known, name=ref.name))
         return ref
+
+    def _as_spelled(self, model: ModelRef) -> ModelRef:
+        """Spell a model's name as the mesh does already. The hub ignores case, so this is an update of that model."""
+        names = [one.ref.name for one in self._ledger.shared_models]
+        names += [self._require_model().name, *sorted(self._disks.stored_names())]
+        name = next((name for name in names if exact_form(name) == exact_form(model.name)), model.name)
+        return msgspec.structs.replace(model, name=name)
 
     def _as_listed(self, model: ModelRef) -> ModelRef:
         """Return the record of a model that is shared already, so that it keeps its name."""

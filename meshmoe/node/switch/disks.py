@@ -1,4 +1,7 @@
-"""Reports on a node's disk, and carries out ``meshmoe rm --everywhere``; see `meshmoe.mesh.switching.removals`."""
+"""Reports on a node's disk, frees the revisions that updates have replaced, and carries out ``rm --everywhere``.
+
+See `meshmoe.mesh.switching.removals` for how that command reaches all members.
+"""
 
 from __future__ import annotations
 
@@ -103,13 +106,15 @@ class Disks:
                 problems = [
                     await self._carry_out(one, models) for one in self.removals if self._settings.node in one.left
                 ]
+                is_freed = await self._free_replaced()
                 stores, is_full = await trio.to_thread.run_sync(self._survey, abandon_on_cancel=True)
                 problem = next(filter(None, problems), "")[:TEXT_CHARS_MAX]
                 self._report = DiskReport(stores, is_full, problem=problem)
                 self._publish(network)
-                with trio.move_on_after(retry_s if problem else _SURVEY_S):
+                is_unfinished = bool(problem) or not is_freed
+                with trio.move_on_after(retry_s if is_unfinished else _SURVEY_S):
                     await self._wanted.wait()
-                retry_s = min(2 * retry_s, _SURVEY_S) if problem else _RETRY_S
+                retry_s = min(2 * retry_s, _SURVEY_S) if is_unfinished else _RETRY_S
 
     def _publish(self, network: Network) -> None:
         report = msgspec.structs.replace(self._report, removals=self.removals)
@@ -128,6 +133,25 @@ class Disks:
         return tuple(names), is_full
 
     # -- deleting on this node -----------------------------------------------------------------------------------------
+
+    async def _free_replaced(self) -> bool:
+        """Delete the weights from the mesh that updates have replaced. Returns False if that has to be tried again."""
+        digests = self._switcher.ledger.replaced_digests()
+        if not digests or self._downloads.machine.pending is not None:  # A download may reuse or restore them.
+            return True
+
+        def delete() -> None:
+            for copy in list(stores_in(self._settings.state_dir)):
+                if copy.directory.name in digests:
+                    remove_copies([copy], self._settings.models_dir)
+                    logger.info("deleted the revision of %s that an update has replaced", copy.name)
+
+        try:
+            await trio.to_thread.run_sync(delete)
+        except (MeshmoeError, OSError) as error:
+            logger.debug("a replaced revision cannot be deleted yet: %s", error)
+            return False
+        return True
 
     async def _carry_out(self, removal: Removal, models: LocalModels) -> str:
         """Delete this machine's copies of a model. Returns why that has to be tried again, or nothing."""

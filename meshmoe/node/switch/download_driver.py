@@ -6,12 +6,16 @@ import logging
 import math
 import time
 from collections import deque
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 
 import trio
 
+from meshmoe.loading.source import ModelSource
 from meshmoe.mesh.gossip.roster import download_reports
 from meshmoe.mesh.switching.download import DownloadEffect, DownloadEvent, DownloadMachine, Finished, ReportsChanged
 from meshmoe.mesh.switching.machine import DEFAULT, Failed, Fetch, Prepare, Propose, Wake
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.network import Network
 from meshmoe.node.switch.driver import Assignment, Host, SwitchDriver, story_of
 from meshmoe.node.switch.preparing import Preparer
@@ -36,6 +40,8 @@ class DownloadDriver:
         self._assignment = Assignment(None)
         self._events: deque[DownloadEvent] = deque()
         self._timer = trio.CancelScope()
+        self._damaged: set[bytes] = set()
+        """The `FileDigests.weights` of the downloads that have failed their verification."""
 
     def feed(self, event: DownloadEvent) -> None:
         """Pass an event to the machine and carry out its effects. Events that those cause are handled afterwards."""
@@ -57,6 +63,8 @@ class DownloadDriver:
         self._timer.deadline = self.machine.next_deadline()
         self._publish()
         if (latest := self.machine.latest) is not None and latest != before:
+            if latest.damaged_file:
+                self._damaged.add(latest.model.files.weights)
             if latest.has_failed:
                 logger.warning("%s", story_of(latest, "refused"))
             elif latest.outcome is None:
@@ -105,10 +113,16 @@ class DownloadDriver:
                     if assignment.switch is not None:
                         preparer = Preparer(self._settings, network, server, assignment.switch, self.machine, self.feed)
                         assignment.fetch = preparer.fetch
-                        await preparer.download(self._switcher.offer(), self.machine, self.feed)
+                        open_earlier = partial(self._open_earlier, assignment.switch.model)
+                        await preparer.download(self._switcher.offer(), self.machine, self.feed, open_earlier)
                     await trio.sleep_forever()
                 if assignment is self._assignment:  # The node is leaving.
                     await trio.sleep_forever()
+
+    def _open_earlier(self, model: ModelRef) -> AbstractAsyncContextManager[ModelSource | None]:
+        if model.files.weights in self._damaged:  # A user may have edited the earlier revision's files.
+            return nullcontext()
+        return self._switcher.files.open_same_weights(model)
 
     async def _keep_time(self) -> None:
         while True:

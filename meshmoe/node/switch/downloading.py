@@ -21,7 +21,7 @@ __lazy_modules__ = [
 import logging
 import math
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import accumulate, pairwise
@@ -47,6 +47,7 @@ from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.network.network import Network
 from meshmoe.node.switch.gathering import Gathering, offering_part
+from meshmoe.node.switch.reusing import Reuse
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.paths import store_for
 from meshmoe.state.settings import NodeSettings
@@ -146,7 +147,7 @@ class Downloader:
 
     # -- a model that no node has --------------------------------------------------------------------------------------
 
-    async def download(self, network: Network, server: UnitServer) -> ModelRef:
+    async def download(self, network: Network, server: UnitServer, reuse: Reuse) -> ModelRef:
         """Download this node's part of a new model. Only the node that verifies all parts returns, with the model.
 
         Raises:
@@ -157,7 +158,7 @@ class Downloader:
         await trio.to_thread.run_sync(mark_in_use, place, self)
         async with self._watching_hub():
             parts = await self._open_patiently(place)
-            staging = await self._resume(place, parts)
+            staging = await self._resume(place, parts, reuse)
             with offering_part(server, self._model.digest, parts, staging):
                 await self._begin(staging.digests)
                 async with open_service_nursery() as nursery:
@@ -188,20 +189,27 @@ class Downloader:
                 self._require_helper()
                 await trio.sleep(_LOOK_S)
 
-    async def _resume(self, place: Path, parts: HubParts) -> Staging:
+    async def _resume(self, place: Path, parts: HubParts, reuse: Reuse) -> Staging:
+        """Take up what this node has from earlier attempts, and from an earlier revision with the same weights."""
         staging = await trio.to_thread.run_sync(Staging, place, parts.layout_digest)
-        sizes = staging.resume()
-        size_bytes = staging.trunk_bytes
+        is_proposer = self._switch.by == self._settings.node
+        await self._count_kept(staging.resume(), staging.trunk_bytes)
+        async with reuse.open() as earlier:
+            if earlier is not None and earlier.manifest.layout_digest == parts.layout_digest:
+                await self._count_kept(reuse.copy(earlier.source, staging, BATCH_BYTES, trunk=is_proposer))
+        if is_proposer:
+            self._other_bytes = self._model.other_file_bytes - staging.trunk_bytes
+        self._describe(parts.weights)
+        return staging
+
+    async def _count_kept(self, sizes: Iterator[int], size_bytes: int = 0) -> None:
+        """Report ``size_bytes``, and then each size that a blocking iterator yields, as being on the disk."""
         while True:
             self._kept_bytes += size_bytes
             self._offset_bytes += size_bytes
             self._report(done_bytes=self._kept_bytes)
             if not (size_bytes := await trio.to_thread.run_sync(next, sizes, 0)):
-                break
-        if self._switch.by == self._settings.node:
-            self._other_bytes = self._model.other_file_bytes - staging.trunk_bytes
-        self._describe(parts.weights)
-        return staging
+                return
 
     async def _download_parts(self, place: Path, put: _Put) -> None:
         """Download until cancelled, because the part of a node that fails is divided again until all are verified."""

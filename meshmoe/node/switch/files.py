@@ -178,10 +178,34 @@ class ModelFiles:
     async def open_shared(self, digest: str) -> AsyncIterator[ModelSource | None]:
         """Open this node's files of a model that is waiting for its turn, if it has its trunk, for the block."""
         ref = next((one.ref for one in self._ledger().shared_models if one.ref.digest == digest), None)
-        is_kept_open = digest in self._candidates
-        candidate = None if ref is None else await self.find(ref)
+        if ref is None:
+            yield None
+            return
+        async with self._opened(ref) as source:
+            yield source
+
+    @asynccontextmanager
+    async def open_same_weights(self, model: ModelRef) -> AsyncIterator[ModelSource | None]:
+        """Open the most recent model on this node that was published with the weights of ``model``, for the block."""
+        for ref in [known.ref for known in reversed(self._history.models)]:
+            if not ref.files.weights or ref.files.weights != model.files.weights:
+                continue
+            current = self._current()
+            if current is not None and current.manifest.model_digest == ref.digest:
+                yield current  # A store must not be scanned while custody writes to it.
+                return
+            async with self._opened(ref) as source:
+                if source is not None:
+                    yield source
+                    return
+        yield None
+
+    @asynccontextmanager
+    async def _opened(self, ref: ModelRef) -> AsyncIterator[ModelSource | None]:
+        is_kept_open = ref.digest in self._candidates
+        candidate = await self.find(ref)
         try:
-            yield None if candidate is None or ref is None else replace(candidate.source, name=ref.name)
+            yield None if candidate is None else replace(candidate.source, name=ref.name)
         finally:
             if candidate is not None and not is_kept_open:
                 close_weights(candidate.source.source)

@@ -57,6 +57,7 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import from_any_peer
 from meshmoe.node.switch.downloading import Downloader, disk_space_for
+from meshmoe.node.switch.reusing import OpenWeights, Reuse
 from meshmoe.sharing.drivers.custody.hub import hub_access_for
 from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.fetching import fetch_model
@@ -283,7 +284,11 @@ class Preparer:
             self._server.withdraw(self._switch.model.digest)
 
     async def download(
-        self, offer: MemoryOffer | None, machine: DownloadMachine, finish: Callable[[Downloaded], None]
+        self,
+        offer: MemoryOffer | None,
+        machine: DownloadMachine,
+        finish: Callable[[Downloaded], None],
+        open_earlier: OpenWeights,
     ) -> None:
         """Do this node's part of a download, until it has ended. ``offer`` is as for `run`."""
         switch = self._switch
@@ -292,9 +297,11 @@ class Preparer:
                 offer = (offer or idle_offer(self._settings)).after_download()
                 self._report(**await self._space(offer, needs_disk=True), has_trunk=True)
                 await self._may_fetch.wait()
+                experts_max = (self._state.disk_bytes or 0) * switch.model.experts // switch.model.expert_bytes_total
+                reuse = Reuse(open_earlier, self._share, experts_max)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._report_progress)
-                    model = await downloader.download(self._network, self._server)
+                    model = await downloader.download(self._network, self._server, reuse)
                     nursery.cancel_scope.cancel()
                 finish(Downloaded(switch.id, model))
             except* Exception as group:

@@ -29,6 +29,7 @@ class CatalogHub:
         refusals: So many of the next rate-limited requests get status 429.
         stalls: So many of the next requests for weights get no answer until the hub is closed.
         corrupts: Whether the last byte of each file of weights is wrong.
+        sent_bytes: How much has been sent of the files of weights.
     """
 
     url: str = ""
@@ -37,6 +38,7 @@ class CatalogHub:
     refusals: int = 0
     stalls: int = 0
     corrupts: bool = False
+    sent_bytes: int = 0
     closed: threading.Event = field(default_factory=threading.Event)
 
     def publish(self, name: str, directory: Path, readme: str = "") -> None:
@@ -60,6 +62,7 @@ class _Handler(BaseHTTPRequestHandler):
         hub = self.hub
         steps = self.path.partition("?")[0].removeprefix("/api/models").strip("/").split("/")
         repository, route, revision, file = "/".join(steps[:2]), steps[2:3], "".join(steps[3:4]), "/".join(steps[4:])
+        repository = repository.lower()  # The hub ignores the case of names.
         if (found := hub.commits.get((repository, revision or "main"))) is None:
             self._send(404, b"{}", {"X-Error-Code": "RevisionNotFound" if revision else "RepoNotFound"})
             return
@@ -92,6 +95,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
         part = bytearray(content[first : last + 1])
+        self.hub.sent_bytes += len(part) * is_weights
         if is_weights and self.hub.corrupts and last == len(content) - 1:
             part[-1] ^= 1
         if is_weights and first > _HEADER_BYTES_MAX and self.hub.stalls > 0:

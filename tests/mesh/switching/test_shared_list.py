@@ -4,6 +4,7 @@ from functools import reduce
 from itertools import permutations
 
 import msgspec
+import pytest
 
 from meshmoe.lab.sim.protocols.table.switching import EXPERTS, FIRST, SMALL
 from meshmoe.mesh.gossip.values import pack_bitmap
@@ -45,7 +46,8 @@ def test_only_a_user_changes_the_list_and_its_default():
 def test_a_stored_ledger_without_a_list_shares_both_models_of_its_switch():
     machine = protocol.SwitchMachine(protocol.DEFAULT, "a", Ledger())
     switch(machine, SMALL)
-    stored = msgspec.msgpack.encode([msgspec.to_builtins(machine.ledger.decided)[:9], None])
+    number, by, model, previous, *rest = msgspec.msgpack.decode(msgspec.msgpack.encode(machine.ledger.decided))[:9]
+    stored = msgspec.msgpack.encode([[number, by, model[:16], previous[:16], *rest], None])  # without `ModelRef.files`
     assert [one.ref for one in msgspec.msgpack.decode(stored, type=Ledger).shared_models] == [SMALL, FIRST]
 
 
@@ -88,3 +90,25 @@ def test_a_stored_list_keeps_its_order_and_what_it_has_dropped():
     assert [one.ref for one in stored.shared_models] == [FIRST, THIRD]
     machine.handle(protocol.Unshare(FIRST, 0), 0.0)
     assert switch(machine, FOURTH) == [FOURTH, THIRD]
+
+
+@pytest.mark.parametrize(
+    ("name", "hub_name", "revision", "is_replaced"),
+    [
+        ("acme/chat", "acme/chat", "1" * 40, True),
+        ("acme/chat@beta", "acme/chat", "1" * 40, False),
+        ("acme/chat", "", "", False),
+        ("chat", "acme/chat", "1" * 40, False),
+    ],
+)
+def test_only_a_download_that_an_update_has_replaced_may_be_deleted(name, hub_name, revision, is_replaced):
+    old = msgspec.structs.replace(SMALL, name=name, hub_name=hub_name, revision=revision)
+    new = msgspec.structs.replace(NEWER, name=name.removesuffix("@beta"), hub_name="acme/chat", revision="2" * 40)
+    machine = protocol.SwitchMachine(protocol.DEFAULT, "a", Ledger())
+    switch(machine, old)
+    switch(machine, new, loads=False)
+    assert not machine.ledger.replaced_digests()
+    switch(machine, new)
+    assert machine.ledger.replaced_digests() == ({old.digest} if is_replaced else set())
+    machine.handle(protocol.Unshare(new, 0), 0.0)
+    assert not machine.ledger.replaced_digests(), "the files of a model that is no longer shared stay"

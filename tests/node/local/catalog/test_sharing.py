@@ -46,6 +46,7 @@ class World:
         self.nodes = {}
         self.clients = {}
         self.published = {}
+        self.directories = {}
         self.shared = {}
         self.stored = set()
         self._monkeypatch = monkeypatch
@@ -65,6 +66,7 @@ class World:
         seed = next(self._seeds)
         directory = make_tiny_checkpoint("qwen3_moe", self.mesh.directory / f"published-{seed}", seed)
         (tokens,) = await written_alone(directory, [PROMPT], [GREEDY])
+        self.directories[name] = directory
         self.published[name] = [token for token, _ in tokens]
         self.hub.publish(name, directory)
 
