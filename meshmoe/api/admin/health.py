@@ -39,8 +39,9 @@ async def health(request: Request) -> JsonResponse:
     name = request.query_params.get("model")
     try:
         reason = _shared_problem(node) if name is None else await _problem(node, name[:NAME_CHARS_MAX])
-    except RequestError:
-        return JsonResponse({"status": "unavailable", "reason": "no model, or more than one, has this name"}, 404)
+    except RequestError:  # Its message may list models, which a caller without a key must not see.
+        what = "no model, or more than one, has this name"
+        raise RequestError(what, param="model", code="model_not_found", http_status=404) from None
     except MeshmoeError as error:
         reason = str(error)
     if reason:
