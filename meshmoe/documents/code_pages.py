@@ -62,6 +62,7 @@ def _implausible() -> re.Pattern[str]:
         rf"\b[{latin}]\d",  # Û40
         rf"[\u2580-\u2593]\w|\w[\u2580-\u2593]|{letter}[\u2500-\u257f]{letter}",  # 12 m▓
         f"{letter}‚|{letter}[„†‡‰‹›§¶¡¿¢£¥¬©]{letter}",  # Jos‚ and M‡laga
+        f"{letter}ⁿ{letter}",  # Mⁿller
         "[A-Z]÷[A-Z]{2}",  # S÷TIO
         r"¡[CF]\b",
     )

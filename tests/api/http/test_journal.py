@@ -115,6 +115,8 @@ def streamed(path, nodes, gap_s=0.0, **body):
     assert [message["type"] for message in sent].count("http.response.start") == 1
     assert [message["more_body"] for message in sent[1:]] == [True] * (len(sent) - 2) + [False]
     text = b"".join(message["body"] for message in sent[1:]).decode()
+    if not gap_s:  # The clock also jumps while a node waits for a thread, which looks like a silence.
+        text = text.replace(": waiting for another node\n\n", "")
     return re.sub(SENT_ONCE, '"once":0', text)
 
 

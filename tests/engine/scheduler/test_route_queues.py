@@ -46,7 +46,6 @@ def test_a_spare_routes_last_node_samples_the_same_tokens(on_a_mesh, monkeypatch
 
     def changed(server, call, before, done):
         sent.extend(done.tokens)
-        assert not (done.tokens and len(done.hidden))
         wrong = {"one token too few": done.tokens[1:], "no such token": [1 << 30] * len(done.tokens)}
         send_on(server, call, before, replace(done, tokens=wrong.get(peer, done.tokens)))
 

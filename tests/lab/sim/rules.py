@@ -227,9 +227,7 @@ RULES = {
     "pauses-end-before-timeout": Rule(
         "mesh/pace.py", "min(_PERIOD_S_MAX, self._cost_s / share)", "self._cost_s / share", "no_piece_times_out"
     ),
-    "slowdown-must-last": Rule(
-        "mesh/speed_classes.py", "now < self._began_s + LASTING_S", "False", "spells_of_other_work"
-    ),
+    "slowdown-must-last": Rule("mesh/speed_classes.py", "self._lasted_s < LASTING_S", "False", "spells_of_other_work"),
     "needed-experts-are-fetched": Rule(
         "mesh/custody/budget.py",
         "[Need(self.experts)] if self.experts != before else []",

@@ -41,7 +41,7 @@ def test_an_idle_node_neither_plans_nor_routes_for_the_noise_of_its_links():
         assert node.passes(after_s=60.0) == (False, False)
     node.rtt_s = 5e-3
     assert node.passes(after_s=2.0) == (False, False)
-    assert node.passes(after_s=120.0) == (False, True)
+    assert [node.passes(after_s=15.0) for _ in range(8)].count((False, True)) == 1
     assert node.passes(busy=True, after_s=60.0) == (True, True)
 
 

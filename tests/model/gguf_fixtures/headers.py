@@ -70,8 +70,8 @@ HEADERS: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 def write_float32(name: str, path: Path) -> Path:
-    """Write one of `HEADERS`. Without quantization, two programs agree to several digits."""
-    fixture, keys = HEADERS[name]
+    """Write a fixture, or one of `HEADERS`. Without quantization, two programs agree to several digits."""
+    fixture, keys = HEADERS.get(name, (name, {}))
     metadata, tensors = read_gguf(Path(__file__).with_name(f"{fixture}.gguf"))
     metadata |= {f"{metadata['general.architecture']}.{key}": value for key, value in keys.items()}
     for key, tensor in tensors.items():

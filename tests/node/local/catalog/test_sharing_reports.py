@@ -10,7 +10,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import raise_write_error
 from meshmoe.library.hub.staging import Staging
 from meshmoe.node.switch import downloading
-from tests.node.local.catalog.test_sharing import open_world, until
+from tests.node.local.catalog.shared_world import open_world, until
 from tests.node.local.support import in_trio
 from tests.node.support import READY_TIMEOUT_S
 
