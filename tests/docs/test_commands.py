@@ -104,7 +104,7 @@ def test_tokens_and_keys_are_made_listed_and_revoked(node: RunningNode, tmp_path
     output_of("meshmoe key revoke anna")
     assert "anna" in before
     assert output_of("meshmoe key list") != before
-    assert "without a key" in output_of("meshmoe key inherit anonymous")
+    assert "without a key" in output_of("! meshmoe key inherit anonymous 2>&1")
 
 
 @pytest.mark.slow
