@@ -111,8 +111,8 @@ def test_the_model_that_a_node_began_with_can_be_deleted_after_a_switch(opened, 
     laptop.machine.type("meshmoe join --model Org/First")
     page = models_page(opened, laptop.machine)
     press(page, NAME, "Share")
-    expect(card(page, "Tiny")).to_contain_text("Shared by the mesh · loaded")
-    press(page, "First", "Stop sharing")  # shared models take turns until then
+    expect(card(page, NAME)).to_contain_text("Shared by the mesh · loaded")
+    press(page, "Org/First", "Stop sharing")  # shared models take turns until then
     press(page, "Org/First", "Delete")
     expect(card(page, "Org/First")).to_have_count(0)
     assert "First" not in laptop.machine.type("meshmoe list")
