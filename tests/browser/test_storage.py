@@ -325,7 +325,7 @@ def test_a_link_that_has_been_used_says_so(opened, tmp_path):
         expect(opened(link).locator("#state")).to_contain_text(" up")
         late = opened(link)
         expect(late.locator("#state")).to_have_text(
-            "this link has been used or has expired: run `meshmoe open` for a new one"
+            "this link has been used or has expired: run “meshmoe open” for a new one"
         )
         late.close()
     opened.problems[:] = [text for text in opened.problems if "status of 403" not in text]
