@@ -233,10 +233,10 @@ def test_a_failed_switch_leaves_the_old_model_serving(
     large = models["m1"]
     load = attachment.load_for_node
 
-    def load_but_not_next(settings, source):
+    def load_but_not_next(settings, source, **options):
         if (settings.node, source.name) == ("b", "next"):
             raise MemoryError
-        return load(settings, source)
+        return load(settings, source, **options)
 
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
